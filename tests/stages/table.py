@@ -49,7 +49,7 @@ STAGES = (
     Stage("simulate-random", Schedule.NIGHTLY, "simulate", program="tests/stages/simulations.py", minutes=10),
     Stage("fuzz", Schedule.NIGHTLY, program="tests/fuzz/__main__.py"),
     Stage("test-chaos", Schedule.ROTATION, "chaos", ("tests/chaos", "tests/sequences"), is_opt_in=True),
-    Stage("test-backups", Schedule.ROTATION, "backups", ("tests/backup",), is_opt_in=True),
+    Stage("test-backups", Schedule.ROTATION, "backups", ("tests/backup", "tests/lithos/fingerprints"), is_opt_in=True),
     Stage("test-storage", Schedule.ROTATION, "storage", ("tests/storage/nightly",), is_opt_in=True),
     Stage("test-examples", Schedule.ROTATION, "example"),
     Stage("test-soaks", Schedule.ROTATION, "soak"),

@@ -10,6 +10,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupReport
+from manor.model.data_observation import DataObservation
 from manor.model.ingress.status import IngressStatus
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
@@ -130,6 +131,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     ingress: IngressStatus | None = None  # None: the node is too old
     network: NetworkStatus | None = None  # likewise, or its lithos does not run
     prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
+    data_observations: dict[str, DataObservation] | None = None  # by sandbox; None: likewise
     backups: BackupReport | None = None  # None: the node is too old
     volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
     commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old

@@ -136,6 +136,7 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
         "routes_generation",
         "prepared_images",
         "network",
+        "data_observations",
     ]
     fields = ["name", "image", "config", "state", "since", "pid", "restarts", "ports", "address", "overlay_address"]
     fields += ["listening", "output", "error", "next_start", "oom_kills", "exit_status", "pending", "waits_for"]

@@ -134,6 +134,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.processes / ".stores"
 
     @cached_property
+    def file_listings(self) -> Path:
+        """Return the directory that lists, by sandbox, the files that volumes had before the running update."""
+        return self.processes / ".listings"
+
+    @cached_property
     def volume_fences(self) -> Path:
         """Return the directory of fences, which keep containers from volumes that were given to another node."""
         return self.processes / ".fences"

@@ -18,6 +18,7 @@ from manor.lithos.errors import RecordError
 from manor.lithos.formats.container import ContainerConfig, Hook
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import entry_of_instance
+from manor.model.data_observation import DataObservation
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
 from manor.volumes.stores import Store
@@ -356,6 +357,7 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
     routes_generation: int = 0  # of the service map in force
     prepared_images: list[str] | None = None  # `SANDBOX/IMAGE`, of its `upcoming_images`
     network: NetworkStatus | None = None
+    data_observations: dict[str, DataObservation] | None = None  # by sandbox, for its `data_requests`
 
 
 def read_status(path: Path) -> MasterStatus | None:

@@ -61,15 +61,24 @@ class Databases:
 
     def _is_main_file(self, path: str) -> bool:
         header = self._read_header(path)
-        is_named_so = path.lower().endswith(_EXTENSIONS)  # an empty or encrypted database has no signature
-        if header is not None and (is_named_so or any(header.startswith(magic, at) for at, magic in _SIGNATURES)):
+        if header is not None and looks_like_database(path, header):
             return True
+        is_named_so = looks_like_database(path, b"")
         companions = (self._read_header(path + suffix) for suffix in _COMPANIONS)
         return any(start is not None and (is_named_so or not _is_text(start)) for start in companions)
 
     def _read_header(self, path: str) -> bytes | None:
         with opened_file(self._top, path) as fd:
             return None if fd is None else os.read(fd, _HEADER_BYTES)
+
+
+def looks_like_database(path: str, header: bytes) -> bool:
+    """Return whether a file's name or first bytes say so. An empty or encrypted database has no signature."""
+    return path.lower().endswith(_EXTENSIONS) or any(header.startswith(magic, at) for at, magic in _SIGNATURES)
+
+
+def is_sqlite_header(header: bytes) -> bool:
+    return header.startswith(_SQLITE)
 
 
 def _is_text(start: bytes) -> bool:

@@ -55,6 +55,7 @@ from manor.lithos.instance.stop_marker import was_stopped
 from manor.lithos.instance.volume_sharers import shares_directories
 from manor.lithos.log import LEVELS, log
 from manor.lithos.master.bootstrap import RESTART_SIGNALS, STOP_SIGNALS
+from manor.lithos.master.data_observer import DataObserver
 from manor.lithos.master.database_watcher import watch_for_database
 from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.master.hook_runner import run_hook
@@ -170,6 +171,15 @@ class Master:
             lambda: self._network.generation,
             lambda: self._preparer.prepared,
             self._network.status,
+            lambda: dict(self._data_observer.observations),
+        )
+        self._data_observer = DataObserver(
+            host,
+            self._services,
+            sandboxes,
+            lambda name: self._wanted.instances.get(name),
+            partial(self._spawn, ""),
+            self._status.hurry,
         )
         self._pidfds: dict[str, int] = {}  # of the inits, by container
         self._draining: set[str] = set()  # the containers whose connections are watched
@@ -246,6 +256,7 @@ class Master:
         else:
             self._status.touch()
         self._preparer.changed.set()
+        self._data_observer.wake()
 
     async def _wait_ended(self) -> None:
         """Wait for shutdown or reload. A stop signal may cancel a reload until the moment that this returns."""
@@ -369,7 +380,9 @@ class Master:
         self._reserve.balance()
         self._update_sockets()
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
-        return tuple(self._store_guard.annotate(self._network.hold_back(status)) for status in core.statuses())
+        statuses = tuple(self._store_guard.annotate(self._network.hold_back(status)) for status in core.statuses())
+        self._data_observer.take_statuses(statuses)
+        return statuses
 
     def _perform(self, actions: Iterable[e.Action]) -> None:
         for action in actions:
@@ -387,6 +400,7 @@ class Master:
             case e.WriteRecord(record):
                 self._watch_drain(record)
                 self._store_guard.record_changed(record)
+                self._data_observer.record_changed(record)
                 try:
                     self._write_record(record)
                 except OSError as error:

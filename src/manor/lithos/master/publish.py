@@ -16,6 +16,7 @@ from manor.lithos.formats.processes import ProcessEntry, config_log_document
 from manor.lithos.formats.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
+from manor.model.data_observation import DataObservation
 from manor.model.network.status import NetworkStatus
 
 # --- status.json ------------------------------------------------------------------------------------------------------
@@ -36,6 +37,7 @@ class StatusPublisher:
         routes_generation: Callable[[], int] = int,
         prepared_images: Callable[[], list[str]] = list,
         network: Callable[[], NetworkStatus] = NetworkStatus,
+        data_observations: Callable[[], dict[str, DataObservation]] = dict,
     ) -> None:
         self._path = path
         self._boot_id = boot_id
@@ -43,7 +45,8 @@ class StatusPublisher:
         self._routes_generation = routes_generation
         self._prepared_images = prepared_images
         self._network = network
-        self._written: tuple[tuple[InstanceStatus, ...], int, list[str], NetworkStatus] | None = None
+        self._data_observations = data_observations
+        self._written: MasterStatus | None = None  # without its time
         self._last_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
         self._failed = False
@@ -65,21 +68,20 @@ class StatusPublisher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        content = self._look(), self._routes_generation(), self._prepared_images(), self._network()
-        statuses, generation, prepared, network = content
+        content = MasterStatus(
+            written=0,
+            boot_id=self._boot_id,
+            master=os.getpid(),
+            instances=self._look(),
+            routes_generation=self._routes_generation(),
+            prepared_images=self._prepared_images(),
+            network=self._network(),
+            data_observations=self._data_observations(),
+        )
         if content == self._written:
             return
         self._last_at, self._written = asyncio.get_running_loop().time(), content
-        now = time.time_ns() // 1_000_000
-        status = MasterStatus(
-            written=now,
-            boot_id=self._boot_id,
-            master=os.getpid(),
-            instances=statuses,
-            routes_generation=generation,
-            prepared_images=prepared,
-            network=network,
-        )
+        status = msgspec.structs.replace(content, written=time.time_ns() // 1_000_000)
         try:
             write_whole(self._path, msgspec.json.encode(status) + b"\n")
             self._failed = False

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
+from manor.model.data_observation import DataRequest
 from manor.model.names import PLAIN_NAME
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.volumes.stores import Succession
@@ -165,6 +166,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         confirmed_generation: every living node has applied this one or a later one.
         upcoming_images: sandbox -> the images that its services are about to be restarted with.
         successions: by `SANDBOX/DAEMON`, for databases that are being replaced.
+        data_requests: by sandbox, for the projects whose data is being observed.
     """
 
     version: Literal[1]
@@ -177,6 +179,7 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     confirmed_generation: int = 0
     upcoming_images: dict[_SandboxName, tuple[str, ...]] = {}
     successions: dict[str, Succession] = {}
+    data_requests: dict[_SandboxName, DataRequest] = {}
 
     def __post_init__(self) -> None:
         subnets = [node.subnet for node in self.nodes.values() if node.subnet is not None]

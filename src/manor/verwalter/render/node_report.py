@@ -364,6 +364,7 @@ class Reporter:
             network=None if status is None else status.network,
             routes_generation=0 if status is None else status.routes_generation,
             prepared_images=None if status is None else status.prepared_images,
+            data_observations=None if status is None else status.data_observations,
             instances=None if self.lithos is None else self._instances(),
             jobs={
                 id: Job(status=job.status, exit=job.exit, last_line=job.last_line, started=job.started, ended=job.ended)

@@ -1,0 +1,252 @@
+"""Observe one project's data on this node, and remember what its update has done to the files.
+
+The files are listed before the update, and compared with that list when each new service becomes ready. What it
+rewrites from then on is its ordinary work.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import posixpath
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.kernel.files import write_whole
+from manor.lithos.databases.running import RunningServer, servers_among
+from manor.lithos.fingerprints.outside import uses_outside_database
+from manor.lithos.fingerprints.schema import Unobservable
+from manor.lithos.fingerprints.servers import ServerBusy, server_fingerprint
+from manor.lithos.fingerprints.sqlite import sqlite_fingerprint
+from manor.lithos.fingerprints.volume_scan import (
+    SCAN_WITHIN_S,
+    Listing,
+    VolumeScan,
+    files_open_for_update,
+    find_rewritten,
+    scan_volume,
+)
+from manor.lithos.instance.live_tree import opened_path
+from manor.lithos.instance.own_ids import closing_fd
+from manor.lithos.stores.usage import one_process_each
+from manor.model.data_observation import DataObservation, DataRequest, merge_observations
+from manor.volumes.engines import RABBITMQ, REDIS, SERVERS
+
+_QUIET_AFTER_NS: Final = 4 * 10**9
+_FILE_CLOCK_LAG_NS: Final = 20 * 10**6
+_SQLITE_FILES_MAX: Final = 20
+# Caches and queues, which have no schema to migrate.
+_SCHEMALESS: Final = (REDIS, RABBITMQ)
+
+
+class Container(NamedTuple):
+    service: str
+    files: Path  # its runtime directory
+    pids: Collection[int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Project:
+    """A project on this node at one moment.
+
+    Attributes:
+        volumes: for each one here, a function that returns its directory. That raises ManorError or OSError.
+        own_hosts: the names and addresses of its services.
+        starting_addresses: those of its instances that are not ready.
+        started_ns: when containers of its entries were launched.
+        ready: the entries whose instances all are.
+    """
+
+    volumes: Mapping[str, Callable[[], Path]]
+    containers: Collection[Container] = ()
+    own_hosts: Collection[str] = ()
+    starting_addresses: Collection[str] = ()
+    started_ns: Collection[tuple[str, int]] = ()
+    ready: Collection[str] = ()
+
+
+class _Baseline(msgspec.Struct, kw_only=True):
+    """It is stored, because lithos may reload during an update."""
+
+    id: str
+    listed_ns: int
+    listings: dict[str, Listing]
+    started_ns: dict[str, int] = {}  # entry -> its first start
+    compared: list[str] = []  # the entries that have become ready
+    rewritten: str = ""
+
+
+class ProjectObserver:
+    """Its methods block."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._baseline: _Baseline | None = None
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            self._baseline = msgspec.msgpack.decode(file.read_bytes(), type=_Baseline)
+
+    def follow(self, request: DataRequest, project: Project) -> None:
+        """Note the starts of the update's entries, and compare the files of those that have become ready."""
+        baseline = self._baseline
+        if baseline is None:
+            return
+        if baseline.id != request.baseline:
+            self.forget()
+            return
+        known = len(baseline.started_ns), len(baseline.compared)
+        for entry, started_ns in sorted(project.started_ns):
+            if request.entries.get(entry) and started_ns >= baseline.listed_ns:
+                baseline.started_ns.setdefault(entry, started_ns)
+        for entry in sorted(baseline.started_ns.keys() & set(project.ready) - set(baseline.compared)):
+            # After a failure, the next request compares them.
+            with contextlib.suppress(Unobservable):
+                for name, top, scan in _scan(project, request.entries[entry]):
+                    _compare(baseline, request, name, top, scan)
+                baseline.compared.append(entry)
+        if known != (len(baseline.started_ns), len(baseline.compared)):
+            self._store()
+
+    def forget(self) -> None:
+        self._baseline = None
+        with contextlib.suppress(OSError):
+            self._file.unlink()
+
+    def observe(self, request: DataRequest, project: Project) -> DataObservation:
+        """Respond to a request."""
+        servers = {container.files: one_process_each(servers_among(container.pids)) for container in project.containers}
+        running = [server for found in servers.values() for server in found]
+        parts = list(self._observe_volumes(request, project, running))
+        for container in project.containers:
+            parts += _observe_container(container, servers[container.files], project)
+        return merge_observations(request.id, parts)
+
+    def _observe_volumes(
+        self, request: DataRequest, project: Project, running: Collection[RunningServer]
+    ) -> Iterator[DataObservation]:
+        is_first = request.id == request.baseline and self._baseline is None
+        baseline = _Baseline(id=request.id, listed_ns=time.time_ns(), listings={}) if is_first else self._baseline
+        try:
+            for name, top, scan in _scan(project, project.volumes):
+                if name in request.written_volumes:
+                    if baseline is not None and is_first:
+                        baseline.listings[name] = scan.files
+                    elif baseline is not None:
+                        _compare(baseline, request, name, top, scan)
+                    yield _judge_files(request, baseline, name, scan)
+                yield from _observe_databases(name, top, scan, running)
+        except Unobservable as error:
+            yield DataObservation(unobserved=str(error), file_doubt=str(error))
+        self._baseline = baseline
+        if baseline is not None:
+            self._store()
+            yield DataObservation(rewritten=baseline.rewritten)
+
+    def _store(self) -> None:
+        try:
+            self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_whole(self._file, msgspec.msgpack.encode(self._baseline), mode=0o600)
+        except OSError:
+            # An outdated file must not be taken up after a reload.
+            with contextlib.suppress(OSError):
+                self._file.unlink()
+
+
+def _scan(project: Project, names: Collection[str]) -> Iterator[tuple[str, int, VolumeScan]]:
+    """Yield those of the volumes that are on this node, each with a descriptor. Raises Unobservable."""
+    left_s = SCAN_WITHIN_S
+    in_use = files_open_for_update(pid for container in project.containers for pid in container.pids)
+    for name in sorted(project.volumes.keys() & set(names)):
+        began_at = time.monotonic()
+        try:
+            with closing_fd(os.open(project.volumes[name](), os.O_PATH | os.O_DIRECTORY)) as top:
+                scan = scan_volume(top, name, in_use, began_at + left_s)
+                left_s -= time.monotonic() - began_at
+                yield name, top, scan
+        except (OSError, ManorError) as error:
+            raise Unobservable(f"the volume `{name}` cannot be read") from error
+
+
+def _compare(baseline: _Baseline, request: DataRequest, name: str, top: int, scan: VolumeScan) -> None:
+    """Record a file that was rewritten by a writer of the volume which has not been ready yet."""
+    writers = [entry for entry, volumes in request.entries.items() if name in volumes]
+    unready = [entry for entry in writers if entry not in baseline.compared]
+    starts = [baseline.started_ns[entry] for entry in unready if entry in baseline.started_ns]
+    # Before the first start, it was the old release that wrote. A migration runs beside that, so then all counts.
+    if name in request.job_volumes and (not writers or len(unready) == len(writers)):
+        starts.append(baseline.listed_ns)
+    if baseline.rewritten or not starts:
+        return
+    try:
+        path = find_rewritten(top, baseline.listings.get(name, {}), scan.files, min(starts) - _FILE_CLOCK_LAG_NS)
+    except OSError as error:
+        raise Unobservable(f"the volume `{name}` cannot be read") from error
+    if path is not None:
+        baseline.rewritten = f"{path!a} in the volume `{name}` was rewritten before the release was ready"
+
+
+def _judge_files(request: DataRequest, baseline: _Baseline | None, name: str, scan: VolumeScan) -> DataObservation:
+    """Describe a volume that the update can write to."""
+    doubt = work = ""
+    if scan.directories:
+        doubt = f"the volume `{name}` holds data of {scan.directories[min(scan.directories)].name}"
+    elif scan.other_store:
+        doubt = f"the volume `{name}` holds a database that manor cannot read, {scan.other_store!a}"
+    elif request.baseline and (baseline is None or name not in baseline.listings):
+        doubt = f"the files of the volume `{name}` were not listed before the update"
+    if baseline is not None and time.time_ns() - scan.changed_ns < _QUIET_AFTER_NS:
+        unready = baseline.started_ns.keys() - set(baseline.compared)
+        if any(name in request.entries[entry] for entry in unready):
+            work = f"files in the volume `{name}` are being written"
+    return DataObservation(file_doubt=doubt, work=work)
+
+
+def _observe_databases(
+    name: str, top: int, scan: VolumeScan, running: Collection[RunningServer]
+) -> Iterator[DataObservation]:
+    """Yield the fingerprints of a volume's SQLite files, and name the data directories that no server has open."""
+    for path, engine in scan.directories.items():
+        if engine in SERVERS and engine not in _SCHEMALESS and not _is_served(top, path, running):
+            yield DataObservation(unobserved=f"no server runs on the data of {engine.name} in `{name}`")
+    if len(scan.sqlite) > _SQLITE_FILES_MAX:
+        yield DataObservation(unobserved=f"the volume `{name}` has too many SQLite databases to check")
+        return
+    for path in scan.sqlite:
+        shown = ascii(f"{name}/{path}")[1:-1]
+        try:
+            with opened_path(top, posixpath.dirname(path) or ".") as directory:
+                schemas = {} if directory is None else {shown: sqlite_fingerprint(directory, f"{name}/{path}")}
+        except (Unobservable, OSError):
+            yield DataObservation(unobserved=f"the SQLite database {shown} cannot be read")
+        else:
+            yield DataObservation(schemas=schemas)
+
+
+def _is_served(top: int, path: str, running: Collection[RunningServer]) -> bool:
+    with contextlib.suppress(OSError), opened_path(top, path) as found:
+        return found is not None and any(os.path.samestat(os.fstat(found), server.status) for server in running)
+    return False
+
+
+def _observe_container(
+    container: Container, servers: Collection[RunningServer], project: Project
+) -> Iterator[DataObservation]:
+    service = container.service
+    if uses_outside_database(container.pids, project.own_hosts):
+        yield DataObservation(unobserved=f"{service} uses a database that manor cannot observe")
+    engines = [server.engine.name for server in servers if server.engine not in _SCHEMALESS]
+    if len(engines) > 1:
+        yield DataObservation(unobserved=f"{service} runs several database servers")
+    for engine in engines[:1]:
+        try:
+            fingerprint = server_fingerprint(container.files, service, engine, project.starting_addresses)
+        except Unobservable as error:
+            work = str(error) if isinstance(error, ServerBusy) else ""
+            yield DataObservation(unobserved=str(error), work=work)
+        else:
+            yield DataObservation(schemas={service: fingerprint})

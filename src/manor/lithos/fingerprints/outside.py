@@ -1,0 +1,86 @@
+"""Find out whether a container uses a database outside its project or of an unknown kind.
+
+Its connections and its variables tell. Neither is enough: a connection may be closed, and a setting be in a file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Final
+
+_PORTS: Final = frozenset({3306, 5432, 5433, 6432, 6543, 25060})  # of PostgreSQL and MySQL, also pooled or hosted
+_UNREADABLE_PORTS: Final = frozenset({1433, 1521, 5984, 7687, 9042, 26257, 27017})  # of engines without a fingerprint
+_URL: Final = re.compile(
+    r"(?:jdbc:)?(?P<scheme>postgres(?:ql)?|postgis|pgsql|ecto|mysql2?|trilogy|mariadb|"
+    r"(?P<unreadable>mongodb|mssql|sqlserver|oracle|libsql|cockroachdb|clickhouse|neo4j|couchdb))"
+    r"(?:\+\w+)?://(?:.*@)?(?P<host>[^:/?;]*)",
+    re.IGNORECASE,
+)
+_HOST_VARIABLE: Final = re.compile(
+    r"(.*_)?(DB|DATABASE|PG|POSTGRES|POSTGRESQL|MYSQL|MARIADB|SQL)_*(CONNECTION_+)?(HOST|HOSTNAME|SERVER|ADDR)",
+    re.IGNORECASE,
+)
+_CONNECTION_STRING: Final = re.compile(r"(?:^|[;: ])(?:host|server)=(?:tcp:)?([^;:, ]+)", re.IGNORECASE)
+_NAMES_DATABASE: Final = re.compile(r"\b(dbname|database|initial catalog)=", re.IGNORECASE)
+_LOCAL: Final = ("", "localhost", "127.0.0.1")
+_LISTEN: Final = "0A"
+
+
+def uses_outside_database(pids: Collection[int], own_hosts: Collection[str]) -> bool:
+    """Return whether a container's processes do. `own_hosts` are the names and addresses of the project's services."""
+    for pid in pids:
+        with contextlib.suppress(OSError):  # it has exited
+            if names_outside_database(_read_variables(pid), own_hosts):
+                return True
+    # The first process that is still there has the sockets of all.
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            return any(port in _UNREADABLE_PORTS or host not in own_hosts for host, port in _database_peers(pid))
+    return False
+
+
+def names_outside_database(variables: Mapping[str, str], own_hosts: Collection[str]) -> bool:
+    for name, value in variables.items():
+        if url := _URL.match(value):
+            if url["unreadable"]:
+                return True
+            host = url["host"]
+        elif _HOST_VARIABLE.fullmatch(name):
+            host = value.partition(":")[0]
+        elif _NAMES_DATABASE.search(value) and (setting := _CONNECTION_STRING.search(value)):
+            host = setting[1]
+        else:
+            continue
+        if host not in _LOCAL and not host.startswith("/") and host.lower() not in own_hosts:
+            return True
+    return False
+
+
+def _read_variables(pid: int) -> dict[str, str]:
+    assignments = Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace").split("\0")
+    return {name: value for name, _, value in (assignment.partition("=") for assignment in assignments)}
+
+
+def _database_peers(pid: int) -> Iterator[tuple[str, int]]:
+    """Yield the other hosts to whose database ports there is a connection, or was in the last minute."""
+    for line in _socket_lines(pid):
+        _, _, remote, state, *_ = line.split()
+        text, _, port = remote.partition(":")
+        if state != _LISTEN and int(port, 16) in _PORTS | _UNREADABLE_PORTS:
+            words = (int(text[start : start + 8], 16).to_bytes(4, sys.byteorder) for start in range(0, len(text), 8))
+            address = ipaddress.ip_address(b"".join(words))
+            address = getattr(address, "ipv4_mapped", None) or address
+            if not address.is_loopback:
+                yield str(address), int(port, 16)
+
+
+def _socket_lines(pid: int) -> Iterable[str]:
+    lines = Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]
+    with contextlib.suppress(FileNotFoundError):  # IPv6 is off
+        lines += Path(f"/proc/{pid}/net/tcp6").read_text().splitlines()[1:]
+    return lines

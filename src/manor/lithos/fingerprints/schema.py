@@ -1,0 +1,24 @@
+"""What the fingerprints of all database engines share."""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+# The tables in which frameworks record their migrations, by lower-case name. Some keep one row, so the content counts.
+MIGRATION_TABLES: Final = (
+    "migrat|alembic_version|schema_(history|version|revision)|databasechangelog|sequelizemeta|db_version|phinxlog"
+    "|aerich"
+)
+# These change in a run that migrates nothing.
+LOCK_TABLES: Final = "locks?$"
+READ_WITHIN_S: Final = 6.0
+
+
+class Unobservable(Exception):
+    """A fingerprint cannot be taken. The message is a clause for the user."""
+
+
+def digest_of(description: bytes) -> str:
+    """Return the fingerprint of a schema's description, whose lines may come in any order."""
+    return hashlib.sha256(b"\n".join(sorted(description.splitlines()))).hexdigest()[:16]

@@ -1,0 +1,42 @@
+#!/bin/sh -e
+# Describes the schema of each database, and the rows of the tables whose names match $1 but not $2.
+# Exits with 75 while a schema is being changed, or a client at one of the addresses in $3 writes.
+. ./mysql_login.sh
+can_log_in || unavailable
+query() { sql --default-character-set=utf8mb4 -NB "$@"; }
+writers=$(query <<SQL
+select count(*) from information_schema.processlist
+where id <> connection_id() and (
+    lower(info) regexp '^[[:space:]]*(alter|create|drop|rename)[[:space:]]' and lower(info) not like '%temporary%'
+    or find_in_set(substring_index(host, ':', 1), '$3')
+        and lower(info) regexp '^[[:space:]]*(insert|update|delete|replace|commit)'
+)
+SQL
+)
+[ "$writers" = 0 ] || exit 75
+own="('mysql', 'information_schema', 'performance_schema', 'sys')"
+query <<SQL
+set lock_wait_timeout = 2;
+select table_schema, table_name, table_type, engine from information_schema.tables where table_schema not in $own;
+select table_schema, table_name, column_name, column_type, is_nullable, column_default, collation_name, extra
+from information_schema.columns where table_schema not in $own;
+select table_schema, table_name, index_name, seq_in_index, column_name, non_unique
+from information_schema.statistics where table_schema not in $own;
+select table_schema, table_name, constraint_name, constraint_type
+from information_schema.table_constraints where table_schema not in $own;
+select table_schema, table_name, constraint_name, column_name, referenced_table_name, referenced_column_name
+from information_schema.key_column_usage where table_schema not in $own;
+select table_schema, table_name, view_definition from information_schema.views where table_schema not in $own;
+select routine_schema, routine_name, routine_definition
+from information_schema.routines where routine_schema not in $own;
+select trigger_schema, trigger_name, event_object_table, action_statement
+from information_schema.triggers where trigger_schema not in $own;
+SQL
+statements=$(query -r <<SQL
+select concat('checksum table \`', replace(table_schema, '\`', '\`\`'), '\`.\`', replace(table_name, '\`', '\`\`'), '\`;')
+from information_schema.tables
+where table_schema not in $own and table_type = 'BASE TABLE'
+    and lower(table_name) regexp '$1' and lower(table_name) not regexp '$2'
+SQL
+)
+printf 'set lock_wait_timeout = 2;\n%s\n' "$statements" | query

@@ -1,0 +1,216 @@
+"""What a node sees of SQLite databases and plain files, before and after an update."""
+
+import contextlib
+import os
+import socket
+import sqlite3
+import time
+
+import msgspec
+import pytest
+
+from manor.lithos.fingerprints import outside, volume_scan
+from manor.lithos.fingerprints.observer import Container, Project, ProjectObserver
+from manor.model.data_observation import DataRequest
+from tests.lithos.machine import wait_until
+
+REQUEST = DataRequest(id="1", baseline="1", entries={"web-b": ("data",)})
+
+
+class Update:
+    """Plays the master's part. Each step uses a new observer, as after a reload."""
+
+    def __init__(self, directory):
+        self.volume = directory / "data"
+        self.volume.mkdir()
+        self.request = REQUEST
+        self._file = directory / "listing"
+        self._started_ns = []
+        self._ready = set()
+        self.containers = []
+
+    def observe(self):
+        observation = self._follow().observe(self.request, self._project())
+        self.request = msgspec.structs.replace(self.request, id=f"{self.request.id}+")
+        return observation
+
+    def start_successor(self):
+        newest_ns = max(path.lstat().st_ctime_ns for path in (self.volume, *self.volume.rglob("*")))
+        wait_until(lambda: time.time_ns() > newest_ns + 50_000_000, "the clock of file times")
+        self._started_ns.append(("web-b", time.time_ns()))
+        self._follow()
+
+    def become_ready(self):
+        self._ready.add("web-b")
+        self._follow()
+
+    def _project(self):
+        volumes = {"data": lambda: self.volume}
+        return Project(volumes=volumes, containers=self.containers, started_ns=self._started_ns, ready=self._ready)
+
+    def _follow(self):
+        observer = ProjectObserver(self._file)
+        observer.follow(self.request, self._project())
+        return observer
+
+
+@pytest.fixture
+def update(tmp_path):
+    update = Update(tmp_path)
+    (update.volume / "photos").mkdir()
+    (update.volume / "photos/cat.jpg").write_text("cat")
+    (update.volume / "app.log").write_text("started\n")
+    return update
+
+
+SCHEMA = """
+create table orders (id integer primary key autoincrement);
+create table django_migrations (name text);
+create table alembic_version (version_num text);
+create table knex_migrations_lock (is_locked int);
+insert into alembic_version values ('a');
+"""
+MIGRATIONS = {
+    "create table if not exists orders (id int); insert into knex_migrations_lock values (0); analyze": False,
+    "insert into orders values (null)": False,
+    "alter table orders add total int": True,
+    "insert into django_migrations values ('0002_fill_totals')": True,
+    "update alembic_version set version_num = 'b'": True,
+    "pragma user_version = 2": True,
+}
+
+
+@pytest.mark.parametrize(("mode", "stays_open"), [("delete", True), ("wal", True), ("wal", False)])
+def test_only_a_migration_changes_the_fingerprint_of_sqlite(update, mode, stays_open):
+    path = update.volume / "shop #1?"
+    update.containers = [Container("web", update.volume, [os.getpid()])]
+    with contextlib.ExitStack() as opened:
+
+        def run(script):
+            database = opened.enter_context(contextlib.closing(sqlite3.connect(path)))
+            database.executescript(script)
+            if not stays_open:
+                database.close()
+            names = sorted(os.listdir(update.volume))
+            observation = update.observe()
+            assert (observation.file_doubt, observation.rewritten) == ("", "")
+            assert sorted(os.listdir(update.volume)) == names
+            return observation.schemas["data/shop #1?"]
+
+        before = run(f"pragma journal_mode = {mode}; {SCHEMA}")
+        for script, is_migration in MIGRATIONS.items():
+            after = run(script)
+            assert (after != before) == is_migration, script
+            before = after
+
+
+def test_a_corrupt_sqlite_database_is_unobserved(update):
+    (update.volume / "db").write_bytes(b"SQLite format 3\0".ljust(4096, b"x"))
+    observation = update.observe()
+    assert (observation.schemas, observation.unobserved) == ({}, "the SQLite database data/db cannot be read")
+
+
+CHANGES = {
+    "written": lambda path: path.write_text("a new format"),
+    "deleted": lambda path: path.unlink(),
+    "moved": lambda path: path.parent.rename(path.parent.with_name("pictures")),
+    "backdated": lambda path: (path.write_text("dog"), os.utime(path, (1, 1))),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("moment", ["before the start", "while starting", "once ready"])
+def test_an_existing_file_counts_only_if_the_successor_changed_it_before_it_was_ready(update, change, moment):
+    update.observe()
+    steps = [update.start_successor, update.become_ready]
+    position = ["before the start", "while starting", "once ready"].index(moment)
+    steps.insert(position, lambda: CHANGES[change](update.volume / "photos/cat.jpg"))
+    for step in steps:
+        step()
+        update.observe()
+    assert ("'photos/cat.jpg' in the volume `data`" in update.observe().rewritten) == (moment == "while starting")
+
+
+def test_a_file_that_a_migration_can_have_changed_counts(update):
+    update.request = msgspec.structs.replace(REQUEST, job_volumes=("data",))
+    update.observe()
+    (update.volume / "photos/cat.jpg").write_text("a new format")
+    update.start_successor()
+    assert "cat.jpg" in update.observe().rewritten
+
+
+def test_new_files_logs_and_modes_are_work_but_no_migration(update):
+    assert not update.observe().work
+    update.start_successor()
+    (update.volume / "photos/dog.jpg").write_text("dog")
+    (update.volume / "app.log").write_text("started again\n")
+    (update.volume / "photos/cat.jpg").chmod(0o600)
+    observation = update.observe()
+    assert (observation.rewritten, observation.file_doubt) == ("", "")
+    assert observation.work == "files in the volume `data` are being written"
+    update.become_ready()
+    assert not update.observe().work
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "doubt"),
+    [
+        ("index/MANIFEST-000001", b"x", "holds data of LevelDB or RocksDB"),
+        ("store", (bytes(16) + b"\xed\xda\x0c\xed").ljust(4096, b"\0"), "cannot read, 'store'"),
+        ("encrypted.sqlite3", b"x", "cannot read, 'encrypted.sqlite3'"),
+        ("pg/PG_VERSION", b"15", "holds data of PostgreSQL"),
+    ],
+    ids=["leveldb", "bbolt", "encrypted", "postgres"],
+)
+def test_another_store_is_a_doubt(update, name, content, doubt):
+    (update.volume / name).parent.mkdir(exist_ok=True)
+    (update.volume / name).write_bytes(content)
+    observation = update.observe()
+    assert observation.file_doubt.endswith(doubt)
+    assert ("no server runs" in observation.unobserved) == ("PG" in name)
+
+
+@pytest.mark.parametrize(("mode", "is_store"), [("r+b", True), ("ab", False), ("rb", False)])
+def test_a_file_that_is_open_for_update_is_a_store(update, mode, is_store):
+    update.containers = [Container("web", update.volume, [os.getpid()])]
+    with (update.volume / "photos/cat.jpg").open(mode):
+        assert update.observe().file_doubt.endswith("cannot read, 'photos/cat.jpg'") == is_store
+
+
+def test_a_lost_list_a_missing_volume_and_too_many_files_are_doubts(update, monkeypatch):
+    update.observe()
+    (update.volume.parent / "listing").unlink()
+    assert "were not listed before the update" in update.observe().file_doubt
+    monkeypatch.setattr(volume_scan, "_FILES_MAX", -1)
+    assert "too many files" in update.observe().unobserved
+    update.volume = update.volume / "missing"
+    assert update.observe().unobserved == "the volume `data` cannot be read"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_outside"),
+    [
+        ("DATABASE_URL", "postgres://shop:p@ss@db:5432/shop", False),
+        ("DATABASE_URL", "postgresql+psycopg://shop@pg.example/shop", True),
+        ("DATABASE_URL", "postgres:///shop", False),
+        ("DATABASE_URL", "sqlite:////data/db", False),
+        ("SOURCE", "jdbc:mysql://mysql.example:3306/shop", True),
+        ("MONGO", "mongodb://db/shop", True),
+        ("WORDPRESS_DB_HOST", "db:3306", False),
+        ("PGHOST", "pg.example", True),
+        ("database__connection__host", "mysql.example", True),
+        ("DEFAULT", "Host=pg.example;Database=shop", True),
+        ("SMTP_HOST", "mail.example", False),
+    ],
+)
+def test_variables_that_name_a_database_elsewhere(name, value, is_outside):
+    assert outside.names_outside_database({name: value}, {"db"}) == is_outside
+
+
+def test_a_connection_to_a_database_port_counts_unless_it_leads_to_the_project(monkeypatch):
+    monkeypatch.setattr(outside, "_read_variables", lambda _: {})
+    monkeypatch.setattr(outside.ipaddress.IPv4Address, "is_loopback", False)
+    with socket.create_server(("127.0.0.85", 0)) as server, socket.create_connection(server.getsockname()):
+        monkeypatch.setattr(outside, "_PORTS", {server.getsockname()[1]})
+        assert outside.uses_outside_database([os.getpid()], set())
+        assert not outside.uses_outside_database([os.getpid()], {"127.0.0.85", "127.0.0.1"})

@@ -1,0 +1,127 @@
+"""A master responds to the service map's requests with the fingerprints of real servers."""
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from manor.kernel.files import write_whole
+from manor.model.data_observation import DataRequest
+from manor.model.network.service_map import ServiceMap
+from tests.lithos.machine import wait_until
+from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+
+SERVERS = os.environ.get("MANOR_TEST_SERVERS")
+MYSQL_OPTIONS = "--user=root --datadir=/data/db --mysqlx=0"
+STARTS = {
+    "postgres": "exec /entrypoints/postgres",
+    "mariadb": "exec /entrypoints/mariadb",
+    "mysql": f"rm /usr/bin/mariadb; mysqld {MYSQL_OPTIONS} --initialize-insecure; exec mysqld {MYSQL_OPTIONS}",
+}
+SCHEMA = """
+create table orders (id int);
+create table django_migrations (name text);
+create table alembic_version (version_num text);
+create table knex_migrations_lock (is_locked int);
+insert into alembic_version values ('a');
+"""
+MIGRATIONS = {
+    "create table if not exists orders (id int); insert into knex_migrations_lock values (0)": False,
+    "insert into orders values (1)": False,
+    "alter table orders add total int": True,
+    "alter table orders alter total set default 0": True,
+    "create index by_total on orders (total)": True,
+    "insert into django_migrations values ('0002_fill_totals')": True,
+    "update alembic_version set version_num = 'b'": True,
+}
+ENGINES = ["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.backups)]
+
+
+class Server:
+    def __init__(self, machine, engine):
+        self.machine = machine
+        self.is_postgres = engine == "postgres"
+        self._ids = map(str, itertools.count())
+
+    def command(self, statements, database="shop"):
+        client = ["psql", "-Atq", database, "-c"] if self.is_postgres else ["mysql", database, "-Ne"]
+        return ["--master", self.machine.config, "--in", "shop/db-a.0", *client, statements]
+
+    def run(self, statements, database="shop"):
+        def succeeds():
+            done = self.machine.run("lithos_cmd", *self.command(statements, database), stdin=subprocess.DEVNULL)
+            return done.returncode == 0
+
+        wait_until(succeeds, self.machine.describe)
+
+    def observe(self):
+        request = DataRequest(id=next(self._ids), volumes={"data": "n1"})
+        services = ServiceMap(version=1, node="n1", data_requests={"shop": request})
+        write_whole(self.machine.root / "services.json", msgspec.json.encode(services))
+
+        def response():
+            found = self.machine.status().data_observations.get("shop")
+            return found is not None and found.id == request.id and found
+
+        return wait_until(response, self.machine.describe)
+
+    def fingerprint(self):
+        return wait_until(lambda: self.observe().schemas.get("db"), self.observe)
+
+
+@pytest.fixture(params=ENGINES)
+def server(request, machine):
+    engine = request.param
+    [postgres] = unpacked_packages().glob("usr/lib/postgresql/*/bin")
+    path = f"/opt/mysql/bin:/{postgres.relative_to(unpacked_packages())}:/usr/sbin:/usr/bin:/sbin:/bin"
+    config = {
+        "executable": "/bin/sh",
+        "arguments": ["-ec", STARTS[engine]],
+        "environ": {"PATH": path, "POSTGRES_USER": "root"},
+        "writable-root": True,
+        "fileno-limit": 65536,
+        "kill-timeout": 1,
+    }
+    text = "".join(f"{key}: {json.dumps(value)}\n" for key, value in config.items())
+    with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+        image = Path(directory, "v1")
+        make_image(image, {"config/db.yaml": text + "volumes: { /data: !Volume { name: data } }"})
+        if engine == "mysql":
+            subprocess.run(["cp", "-al", f"{SERVERS}/mysql", image / "opt/mysql"], check=True)
+        machine.write_master(**{"services-file": str(machine.root / "services.json")})
+        machine.default_sandbox(network="bridged")
+        (machine.images / "shop").symlink_to(directory)
+        machine.processes({"db-a": {"image": "v1", "config": "/config/db.yaml"}})
+        machine.start()
+        server = Server(machine, engine)
+        server.run("create database shop", "postgres" if server.is_postgres else "mysql")
+        server.run(SCHEMA)
+        yield server
+        machine.stop()
+
+
+def test_only_a_migration_changes_the_fingerprint_and_a_running_one_is_work(server):
+    before = server.fingerprint()
+    assert not server.observe().unobserved
+    for statements, is_migration in MIGRATIONS.items():
+        server.run(statements)
+        after = server.fingerprint()
+        assert (after != before) == is_migration, statements
+        before = after
+
+    slow = "pg_sleep(600) is null" if server.is_postgres else "sleep(600)"
+    words = server.command(f"create table totals as select {slow} as total")
+    with subprocess.Popen([Path(sys.executable).with_name("lithos_cmd"), *words], stdin=subprocess.DEVNULL) as client:
+        try:
+            wait_until(lambda: server.observe().work == "a migration is running in db", server.observe)
+        finally:
+            client.kill()
+    assert not server.observe().schemas
