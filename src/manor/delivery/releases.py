@@ -114,7 +114,7 @@ class Releases:
 
 
 def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the release as an older manor made it. Mount points and named ports only repeat what its images say."""
+    """Return the release as an older manor made it. Mount points, ports and bases only repeat what its images say."""
     stripped = copy.deepcopy(release)
     for processes in (stripped.get("daemons"), stripped.get("commands")):
         for process in processes.values() if isinstance(processes, dict) else ():
@@ -122,6 +122,7 @@ def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
                 process.pop(MOUNTS_KEY, None)
             if isinstance(process, dict):
                 process.pop("named_ports", None)
+                process.pop("untracked_bases", None)
     return stripped
 
 

@@ -51,6 +51,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     empty_mounts: list[str] = []  # the mount points whose source was missing
     seeds: Mapping[str, str] = {}  # volume -> digest of the image's files at its mount point
     image_digests: Any = None  # vagga's records of the images that it has pulled
+    untracked_bases: list[str] = []  # the other images that it is made from: local ones, and those named by digest
 
 
 class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):

@@ -225,6 +225,8 @@ class Update(Struct, frozen=True, kw_only=True):
     rollback: bool | UnsetType = UNSET
     holding: bool | UnsetType = UNSET  # it is at a `hold`, which the action `proceed` ends
     overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
+    unready: str | UnsetType = UNSET  # a daemon on a volume whose new instance is late
+    kept_because: str | UnsetType = UNSET  # why that does not roll the update back
 
 
 class FailedVersion(Struct, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ import msgspec
 
 from manor.config.structs import DataStruct
 from manor.model.allowed_domains import DomainAllowance
+from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.schedule import found_at
 from manor.model.verdict import Counts, Verdict
@@ -101,6 +102,9 @@ class Update(_State, kw_only=True):
     predecessors: dict[str, Predecessor] = {}  # by daemon
     excused_starts: dict[str, int] = {}  # daemon -> those of its new instances while a service that it needs was down
     unready_ts: dict[str, int] = {}  # daemon -> since when a new instance listens, but has not passed its check
+    unready: str | None = None  # a daemon on a volume whose new instance is late
+    kept_because: str | None = None  # why that does not roll the update back
+    awaits_data: bool = False  # an observation of the data may still do so
 
     @property
     def is_holding(self) -> bool:
@@ -127,12 +131,36 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     dead_nodes: list[str] = []  # they had volumes that it needs, so the failure says nothing against the version
 
 
+class LeftData(_Fixed, frozen=True, kw_only=True):
+    """How a release left the project's data, and what later updates did to it. See `rules/rollback_safety.py`."""
+
+    schemas: dict[str, str] = {}  # these two are those of a `DataObservation`
+    unobserved: str = ""
+    doubt: str = ""  # why the release is not known to read the data, whatever the schemas are
+    rewritten: str = ""  # which of its files was changed
+
+
+class DataCheck(_State, kw_only=True):
+    """The observation of a project's data; see the scheduler's `data_checks.py`."""
+
+    update: str = ""  # the id of the last one that was followed
+    stage: Literal["begun", "migrated", "ended"] = "begun"  # of that update, when a request was last due
+    baseline: str = ""  # these three are those of a `DataRequest`
+    entries: dict[str, tuple[str, ...]] = {}
+    job_volumes: tuple[str, ...] = ()
+    count: int = 0  # of the requests
+    pending: str = ""  # the id of the open one
+    requested_ts: int = 0
+    latest: DataObservation = DataObservation()
+    observed_ts: int = 0
+
+
 class Fallback(_Fixed, frozen=True, kw_only=True):
     """A release that a watched one may be rolled back to."""
 
     version: str
     changed: list[str] = []  # the daemons that were replaced since
-    risk: str | None = None  # why going back may do harm
+    risk: str | None = None  # why going back may do harm, unless an observation of the data rules that out
 
 
 class Baseline(_State, kw_only=True):
@@ -282,6 +310,8 @@ class RoleState(_State, kw_only=True):
     renewed_ts: int = 0  # when the last node got a changed template
     watch: Watch | None = None  # of the latest update
     previous_watch: Watch | None = None  # it resumes if that update is undone
+    left_data: dict[str, LeftData] = {}  # by version
+    data_check: DataCheck | None = None
     receipts: list[Receipt] = []  # oldest first
     clock_shift_ms: int = 0  # a copy of the cluster's
 

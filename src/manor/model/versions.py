@@ -82,6 +82,9 @@ class Process(msgspec.Struct, frozen=True, kw_only=True):
     patient: bool = False  # no update is rolled back while it starts on a new volume, or with a new `base_image`
     rebalance: bool = True  # its instances may be moved to spread them evenly
     base_image: str = ""  # a digest of the image without its settings and mounted files; empty if unknown
+    source: Any = None  # these three are unparsed; see `ServiceRecord`
+    image_digests: Any = None
+    untracked_bases: Any = None
 
 
 class UpdateWatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

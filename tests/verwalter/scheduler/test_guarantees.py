@@ -69,7 +69,7 @@ def web_instances(play):
 
 
 def deployed(release):
-    shop = WatchedProject(copy.deepcopy(release), failing={"web.v2": 0.5})
+    shop = WatchedProject(copy.deepcopy(release), failing={"web.v2": 0.5}, data={})
     shop.run(30)
     assert web_instances(shop.play)
     return shop
@@ -93,6 +93,8 @@ def observe_bad_release(shop):
     if shop.state.watch is None:
         return Effect.UNWATCHED
     assert shop.verdict.only_reports == (shop.verdict.outcome == "worse")
+    if "the rollback is safe" in shop.verdict.reason:
+        return Effect.ROLLED_BACK_IF_SAFE
     return {"rolled back": Effect.ROLLED_BACK, "worse": Effect.REPORTED}[shop.verdict.outcome]
 
 
@@ -137,7 +139,7 @@ def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, opt
         (f"deploy: {{{STOP_FIRST}}}", "30 s, also for the rollback of a crash"),
         (
             "volumes: [data:/data]",
-            "30 s, also for the rollback of a crash; a new image that hangs needs `manor rollback`",
+            "30 s, also for the rollback of a crash, or of a hang if that is safe",
         ),
         (
             "deploy: {update_config: {order: stop-first, failure_action: pause}}",

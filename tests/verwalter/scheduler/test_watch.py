@@ -17,6 +17,7 @@ from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 HALF = {"web.v2": 0.5}
 MIGRATION = {"commands": {"migrate": {"image": "web.v2"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
 CANARY = {"update": {"steps": [{"share": "50%", "hold": "10m"}]}}
+UNOBSERVED = "and the data was not observed before the update"
 SHORT = {"seconds": 60}
 
 
@@ -125,7 +126,7 @@ def test_a_service_in_front_of_the_changed_one_is_judged():
 @pytest.mark.parametrize(
     ("keys", "kept_because"),
     [
-        (MIGRATION, "v2 ran the migration migrate"),
+        (MIGRATION, f"v2 ran the migration migrate, {UNOBSERVED}"),
         ({"update_watch": {"action": "alert"}}, "its watch is set to `alert`"),
         ({"role": {"update": {"on-failure": "pause"}}}, "its updates are set to pause on failure"),
         (MIGRATION | {"update_watch": {"action": "rollback"}}, None),
@@ -143,7 +144,7 @@ def test_a_service_with_a_volume_is_kept_and_judged_again_after_a_restart():
     first["daemons"]["web"]["named_volumes"] = ["data"]
     shop = WatchedProject(first, failing=HALF)
     shop.deploy("v2", "web", update_watch=SHORT)
-    assert (shop.run(40), shop.verdict.kept_because) == ("v2", "v2 changed web, which has a volume")
+    assert (shop.run(40), shop.verdict.kept_because) == ("v2", f"v2 changed web, which has a volume, {UNOBSERVED}")
     shop.failing = {}
     shop.act("restart")
     assert (shop.run(90), shop.verdict.outcome, problems(shop)) == ("v2", "passed", [])
@@ -289,7 +290,7 @@ def test_a_resumed_watch_does_not_roll_back_across_a_later_migration():
     shop.deploy("v3", "web", **MIGRATION)
     shop.run(3)
     shop.act("revert")
-    assert (shop.run(70), shop.verdict.kept_because) == ("v2", "v3 ran the migration migrate")
+    assert (shop.run(70), shop.verdict.kept_because) == ("v2", f"v3 ran the migration migrate, {UNOBSERVED}")
 
 
 def test_a_dependent_that_the_release_takes_down_is_no_excuse():

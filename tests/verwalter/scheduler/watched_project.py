@@ -13,6 +13,8 @@ from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
 from manor.model.ingress.outcomes import METRIC
 from manor.model.role_state import RoleState
+from manor.model.schedule import found_at
+from manor.volumes.pin import read_pins
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, simulate
 
 SAMPLE_MS = 2_000
@@ -26,9 +28,14 @@ parse_once = functools.cache(parse)
 
 
 class WatchedProject:
-    """`failing` (a share of requests) and `crashing` (every so many seconds) are by image, or by service."""
+    """`failing` (a share of requests) and `crashing` (every so many seconds) are by image, or by service.
 
-    def __init__(self, first=FIRST, failing=(), crashing=()):
+    With `data`, the nodes observe the project's data. It has the fields of their responses, and None silences them.
+    """
+
+    def __init__(self, first=FIRST, failing=(), crashing=(), data=None):
+        self.data = data
+        self._observes_data = data is not None
         self.play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
         self.play.runtime["shop"] = {"v1": first}
         self.failing, self.crashing = dict(failing), dict(crashing)
@@ -73,7 +80,21 @@ class WatchedProject:
             vector = evaluation.answer(parse_once(text)).value
             rows = zip(vector.labels, vector.values[:, 0].tolist(), vector.present[:, 0], strict=True)
             document["metrics"][name] = [{"labels": dict(labels), "value": value} for labels, value, has in rows if has]
+        if self._observes_data:
+            self._respond_to_data_requests(document)
         self.edit(document)
+
+    def _respond_to_data_requests(self, document):
+        requests = found_at(self.play.schedule, "network", "data_requests") or {}
+        open_ids = {name: request["id"] for name, request in requests.items() if "id" in request}
+        responses = {} if self.data is None else {name: {"id": id, **self.data} for name, id in open_ids.items()}
+        volumes = [key.partition("/")[2] for key in found_at(self.play.schedule, "state", "_cluster", "volumes") or ()]
+        for host, node in document["nodes"].items():
+            if node.get("report"):
+                node["report"]["data_observations"] = responses
+                pins = read_pins(self.play.schedule or {})
+                here = [name for name in volumes if pins[f"shop/{name}"].host == host]
+                node["report"]["sandboxes"].get("shop", {})["volumes"] = here
 
     def _sample(self, now):
         shares = {"web": [], "admin": []}

@@ -195,6 +195,15 @@ export type Cutover = {
   workers: Array<string>
 }
 
+export type DataObservation = {
+  id?: string
+  schemas?: Record<string, string>
+  unobserved?: string
+  file_doubt?: string
+  rewritten?: string
+  work?: string
+}
+
 export type Decision = {
   id: string
   at: number
@@ -239,7 +248,7 @@ export type Diff = {
   changes: Array<Change>
 }
 
-export type Effect = "down until the node returns" | "moved to another node" | "not watched" | "only reported" | "overlap" | "pause" | "replaced in turn" | "rolled back" | "served by the other nodes"
+export type Effect = "down until the node returns" | "moved to another node" | "not watched" | "only reported" | "overlap" | "pause" | "replaced in turn" | "rolled back" | "rolled back if that is safe" | "served by the other nodes"
 
 export type Election = {
   state: string
@@ -530,6 +539,7 @@ export type NodeReport = {
   ingress?: IngressStatus | null
   network?: NetworkStatus | null
   prepared_images?: Array<string> | null
+  data_observations?: Record<string, DataObservation> | null
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
   commands?: Record<string, CommandContainer> | null
@@ -916,6 +926,8 @@ export type Update = {
   rollback?: boolean
   holding?: boolean
   overdue?: string
+  unready?: string
+  kept_because?: string
 }
 
 export type VariableSource = {

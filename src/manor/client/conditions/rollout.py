@@ -282,7 +282,7 @@ class _Project:
             wait = f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}"
             return f"{wait}, and {shortage}." if shortage else f"{wait}."
         if update is not None and update.to == self.version and update.overdue:
-            reason = "this image may have changed the data in its volume"
+            reason = update.kept_because or "this image may have changed the data in its volume"
             remedy = f"first run `manor rollback -p {self.name}` to return to {role.version}"
             return f"It is not rolled back, because {reason}; {remedy}."
         if update is not None and update.to == self.version:
@@ -313,6 +313,11 @@ class _Obstacles(msgspec.Struct):
         found: dict[tuple[str, str | None], Trouble] = {}
         for job in failed_jobs if is_retried and role.waits_for else ():
             found[Kind.JOB_FAILED, job] = Trouble(name, f"{job} failed; retrying", [job])
+        update = role.update
+        if update is not None and update.kept_because and update.unready and not update.overdue:
+            cause = f"{update.unready} is not ready, and is not being rolled back, because {update.kept_because}"
+            remedy = f"Requests to it may soon fail. `manor rollback -p {name}` returns to {update.from_} now."
+            found[update.kept_because, update.unready] = Trouble(name, cause, [update.unready], remedy)
         for node, error in role.failed.items():
             found[Kind.RENDER_FAILED, None] = Trouble(name, f"{node}: {error}")
         for problem in problems:

@@ -347,10 +347,11 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
         return
     instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
     unready = [instance for instance in instances if instance.state != "ready"]
+    reason = f", because {update.kept_because}" if update.kept_because else ""
     yield snapshot.problem(
         Kind.UPDATE_STUCK,
         "critical",
-        f"{daemon} is still not ready, and {update.to} will not roll back by itself{_first_error(unready)}",
+        f"{daemon} is still not ready, and {update.to} will not roll back by itself{reason}{_first_error(unready)}",
         role=name,
         subject=daemon,
         instances=unready,

@@ -56,6 +56,7 @@ class Node(DataStruct, frozen=True):
     abandoned_locks: Sequence[str] = ()  # by id
     continuous_backups: Mapping[str, Any] = {}  # volume -> its `ContinuousBackup`
     is_repository_local: bool = False
+    data_observations: Mapping[str, Any] | None = None  # sandbox -> its `DataObservation`; None if it makes none
 
     @property
     def can_attach(self) -> bool:
@@ -132,6 +133,7 @@ def read_nodes(
             container_format=report.get("container_format", CONTAINER_FORMAT),
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
             prepared_images=report.get("prepared_images"),
+            data_observations=report.get("data_observations"),
             off_site_backups=(report.get("backups") or {}).get("newest", {}),
             repository_since=(report.get("backups") or {}).get("repository_since", 0),
             continuous_backups=(report.get("backups") or {}).get("continuous", {}),

@@ -46,7 +46,8 @@ def _cannot_start(instance: Mapping[str, Any]) -> bool:
 def initializing_daemon(this: RoleRound) -> str | None:
     """Return a daemon that is starting on a volume for the first time or with a new image, or is restarting.
 
-    A rollback must not stop it: half an import looks complete, and half an upgrade suits neither version.
+    Only a rollback that is known to be safe may stop it: half an import looks complete, and half an upgrade suits
+    neither version.
     Undoing a restart would only begin the same start again.
     """
     return next((daemon for daemon, _ in _initializing(this)), None)
@@ -65,8 +66,12 @@ def describe_patience(role: RoleRound, daemon: str) -> str:
         return f"{daemon} of {role.incoming_version} to become ready"
     if _is_restarting(role, update, daemon):
         reason = "that would only start it again"
+    elif update.kept_because is not None and daemon not in role.state.databases:
+        reason = update.kept_because
     elif daemon in role.state.databases:
         reason = "it may be importing or upgrading its data"
+    elif role.state.version in role.state.left_data and not role.state.left_data[role.state.version].doubt:
+        return f"{daemon} of {role.incoming_version} to become ready"
     else:
         reason = "this image is new to its volume"
     return f"{daemon} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role.name}` aborts"
@@ -85,9 +90,12 @@ def describe_probation(role: RoleRound) -> str | None:
 
 def overdue_daemon(this: RoleRound) -> str | None:
     """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
+    update = this.state.update
+    if update is None or (update.awaits_data and update.kept_because is None):
+        return None
     for daemon, since in _initializing(this):
         due_at = since + int(this.declaration.update.up_timeout * 1000)
-        if this.now >= due_at or daemon in this.wrong_ports:
+        if this.now >= due_at or (daemon in this.wrong_ports and not update.awaits_data):
             return daemon
         this.wake(due_at)
     return None

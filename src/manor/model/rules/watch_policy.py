@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from manor.delivery.project_section import read_project_section
 from manor.model.rules.pacing import writable_volumes
 from manor.model.rules.role import RoleRound
+from manor.model.rules.rollback_safety import Assessment, Safety
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.versions import UpdateWatch
 
@@ -27,7 +28,7 @@ def first_migration(role: RoleRound) -> str | None:
 
 
 def data_risk(role: RoleRound, slot: str, changed: Iterable[str]) -> str | None:
-    """Return why the previous release may not understand the data, once the slot's daemons have replaced its own."""
+    """Return how the slot's release may change the data, going by its declaration alone."""
     contents = role.state.slots[slot]
     migration = first_migration(role)
     if migration is not None:
@@ -36,6 +37,15 @@ def data_risk(role: RoleRound, slot: str, changed: Iterable[str]) -> str | None:
         if set(binding_volumes(role, contents.daemons[daemon])).intersection(writable_volumes(role, daemon)):
             return f"{contents.version} changed {daemon}, which has a volume"
     return None
+
+
+def remaining_risk(risk: str | None, assessment: Assessment) -> str | None:
+    """Return what speaks against a rollback. A release's `data_risk` counts only if the data was not observed."""
+    if assessment.safety is Safety.SAFE:
+        return None
+    if assessment.safety is Safety.MIGRATED:
+        return assessment.reason
+    return risk and f"{risk}, and {assessment.reason}"
 
 
 def why_only_reported(role: RoleRound, settings: UpdateWatch, risk: str | None) -> str | None:

@@ -50,6 +50,7 @@ class Effect(StrEnum):
     IN_TURN = "replaced in turn"
     PAUSE = "pause"
     ROLLED_BACK = "rolled back"
+    ROLLED_BACK_IF_SAFE = "rolled back if that is safe"
     REPORTED = "only reported"
     UNWATCHED = "not watched"
     MOVED = "moved to another node"
@@ -190,8 +191,17 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return "; a failed update needs `manor rollback`"
         process = role.released_daemon(service, role.state.slot)
         is_patient = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
-        hang = "; a new image that hangs needs `manor rollback`" if is_patient else ""
-        return f", also for the rollback of a crash{hang}"
+        if not is_patient:
+            return ", also for the rollback of a crash"
+        if self._is_observable(service):
+            return ", also for the rollback of a crash, or of a hang if that is safe"
+        return ", also for the rollback of a crash; a new image that hangs needs `manor rollback`"
+
+    def _is_observable(self, service: str) -> bool:
+        """Return whether an observation of the data can show that the rollback of this service is safe."""
+        holders = [name for name in self.services if self._volumes(name)]
+        is_per_node = any(name in self.role.hosts for name in holders)
+        return bool(holders) and not is_per_node and service not in self.role.state.databases
 
     def _why_stopped_first(self, service: str) -> tuple[str, str]:
         """Return the reason and the remedy."""
@@ -221,6 +231,9 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         if migration is not None:
             lasting = f"`{migration}`"
             remedy = f"if migrations are backward-compatible, at the top level: {_ROLL_BACK}"
+        if self._is_observable(service):
+            condition = "the project's own databases keep their schema, and its base image and existing files stay"
+            return _Outcome(Effect.ROLLED_BACK_IF_SAFE, f"{condition}; otherwise only reported", remedy)
         return _Outcome(Effect.REPORTED, f"unless it crashes at once; a rollback would not undo {lasting}", remedy)
 
     def on_node_failure(self, service: str) -> _Outcome:

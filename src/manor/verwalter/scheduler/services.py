@@ -19,6 +19,7 @@ import msgspec
 
 from manor.lithos import process_config as lithos
 from manor.model.allowed_domains import read_allowed_domains
+from manor.model.data_observation import DataRequest
 from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX, TUNNEL, allocate, routable_ipv4
 from manor.model.network.expected_ports import ExpectedPorts
@@ -64,6 +65,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     networks: dict[str, tuple[str, ...]] = {}
     upcoming: dict[str, tuple[str, ...]] = {}
     successions: dict[str, Succession] = {}
+    data_requests: dict[str, DataRequest] = {}
     errors: dict[str, str] = {}
     for role, part in sorted((data.get("roles") or {}).items()):
         sandbox = part.get("sandbox", role)
@@ -81,7 +83,10 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
             with contextlib.suppress(ValueError):
                 by_daemon = msgspec.convert(part.get("successions", {}), dict[str, Succession])
                 successions |= {f"{sandbox}/{daemon}": succession for daemon, succession in by_daemon.items()}
-    if not declared and not errors and not successions:
+            with contextlib.suppress(ValueError):
+                if "data_request" in part:
+                    data_requests[sandbox] = msgspec.convert(part["data_request"], DataRequest)
+    if not declared and not errors and not successions and not data_requests:
         return {}
     parents = _previous_maps(document.get("parents") or ())
     previous = _first_wins(parent.services for parent in parents)
@@ -154,6 +159,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         confirmed_generation=confirmed,
         upcoming_images=upcoming,
         successions=successions,
+        data_requests=data_requests,
     )
     held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
     wanted = (route for name in services for route in declared[name].routes)

@@ -18,6 +18,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.schedule import COUNT_MAX
 from manor.model.versions import version_key
 from manor.verwalter.scheduler.roles import backups, database_stores, jobs, rollback, slots
+from manor.verwalter.scheduler.roles.data_checks import request_observation
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 
@@ -185,6 +186,13 @@ def _allow_empty(role: RoleRound, action: Action) -> str:
     if action.get("version") != version or not action.get("allow_empty"):
         raise ActionRefused(f"name the daemons as `allow_empty`, and as `version` the one that is starting, {version}")
     return f"{', '.join(action['allow_empty'])} of {version} may start empty"
+
+
+def _observe_data(role: RoleRound, _action: Action) -> str:
+    if role.state.data_check is None:
+        raise ActionRefused("no earlier release has a fingerprint to compare with")
+    request_observation(role)
+    return "fingerprint of the data requested"
 
 
 def _dismiss(role: RoleRound, _action: Action) -> str:
@@ -392,6 +400,7 @@ _ACTIONS: dict[str, Callable[[RoleRound, Action], str]] = {
     "resume": _resume,
     "revert": _revert,
     "rollback": _rollback,
+    "observe_data": _observe_data,
     "dismiss": _dismiss,
     "allow_empty": _allow_empty,
     "proceed": _proceed,

@@ -23,6 +23,7 @@ from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
+from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.early_exits import is_on_trial
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
@@ -172,6 +173,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         "allowed_pauses": _allowed_pauses(role),
         "successions": msgspec.json.decode(msgspec.json.encode(successions(role))),
         "networks": list(declaration.networks),
+        "data_request": msgspec.json.decode(msgspec.json.encode(data_request(role))),
         "upcoming_images": sorted(set(upcoming_images(role).values())),
     }
 
@@ -267,6 +269,8 @@ def _update(role: RoleRound) -> dict[str, Any]:
         shown["rollback"] = True
     if update.is_holding:
         shown["holding"] = True
+    if update.kept_because is not None and not update.backward:
+        shown |= {"unready": update.unready, "kept_because": update.kept_because}
     if (daemon := overdue_daemon(role)) is not None:
         shown["overdue"] = daemon
     return {**shown, "reason": update.reason} if update.reason else shown

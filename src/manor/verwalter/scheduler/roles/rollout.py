@@ -23,12 +23,14 @@ from manor.model.rules.starts import describe_patience, final_failure, initializ
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
+from manor.verwalter.scheduler.roles.data_checks import awaits_baseline
 from manor.verwalter.scheduler.roles.database_stores import find_empty_start
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
+from manor.verwalter.scheduler.roles.unready_successors import find_safe_rollback
 from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
 from manor.verwalter.scheduler.roles.volumes import has_locked_volume
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
@@ -58,10 +60,14 @@ def advance(this: RoleRound) -> None:
     if update.only_migrations and not update.backward:
         _run_only_migrations(this, update)
         return
+    if not update.backward and awaits_baseline(this):
+        return
     empty = find_empty_start(this)
     if empty is not None and not is_database_initializing(this, besides=empty.daemon):
         # Whatever `on-failure` says: there is nothing to inspect, and the service is down until the rollback.
         revert_update(this, empty.reason, [this.entry(empty.daemon, update.target)])
+    elif (fault := find_safe_rollback(this)) is not None:
+        fail_update(this, fault)
     elif (daemon := initializing_daemon(this)) is not None:
         this.waits_for = describe_patience(this, daemon)
         _suspend_timeout(this, update)

@@ -46,6 +46,7 @@ from manor.verwalter.scheduler.roles import (
     volume_operations,
 )
 from manor.verwalter.scheduler.roles.allocation import Allocator
+from manor.verwalter.scheduler.roles.data_checks import follow_data
 from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
 from manor.verwalter.scheduler.roles.early_exits import note_exits
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
@@ -429,6 +430,7 @@ class _Round:
                     phase(self.rounds[name])
 
     def _follow_updates(self, role: RoleRound) -> None:
+        follow_data(role)
         follow_updates(role, self.rounds.values())
 
     def _judge_release(self, role: RoleRound) -> None:

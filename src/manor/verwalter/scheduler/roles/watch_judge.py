@@ -14,9 +14,11 @@ from manor.model import verdict as rule
 from manor.model.role_state import Failure, Fallback, Watch
 from manor.model.rules import watch_policy
 from manor.model.rules.role import RoleRound
+from manor.model.rules.rollback_safety import Assessment
 from manor.model.rules.starts import reported_instances
 from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
+from manor.verwalter.scheduler.roles.data_checks import assess_last, assess_now
 from manor.verwalter.scheduler.roles.update_health import why_unhealthy
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
@@ -38,7 +40,9 @@ def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if watch is None or watch.verdict.outcome != "watching":
         return
     watch.changed_behind = _changed_behind(this, watch)
-    watch.verdict = replace(watch.verdict, only_reports=_why_only_reported(this, watch, watch.fallback) is not None)
+    assessment = assess_last(this, watch.fallback.version)
+    only_reports = _why_only_reported(this, watch, watch.fallback, assessment) is not None
+    watch.verdict = replace(watch.verdict, only_reports=only_reports)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(this, watch.baseline)
     reachable = watch_pauses.reachable_roles(this, roles)
@@ -170,10 +174,15 @@ def _fails_elsewhere(role: RoleRound, watch: Watch) -> bool:
 def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
     is_own = finding.service in (None, *watch_pauses.affected_daemons(role, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
-    obstacle = _obstacle(role, watch, fallback)
+    assessment = (assess_now if watch.settings.action == "auto" else assess_last)(role, fallback.version)
+    if assessment is None:
+        return
+    obstacle = _obstacle(role, watch, fallback, assessment)
     behind = watch.changed_behind.get(finding.service or "", [])
     if behind:
         finding = finding._replace(reason=f"{finding.reason} after a change to {', '.join(behind)}")
+    if obstacle is None and fallback.risk and watch.settings.action == "auto":
+        finding = finding._replace(reason=f"{finding.reason}; the rollback is safe, because {assessment.reason}")
     watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
     conclude(role, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
     update = role.state.update
@@ -187,17 +196,17 @@ def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
         rollback.pause_update(role, finding.reason)
 
 
-def _obstacle(role: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
+def _obstacle(role: RoleRound, watch: Watch, fallback: Fallback, assessment: Assessment) -> str | None:
     """Return why the release is not rolled back."""
     if role.state.update is None and not rollback.can_return_to(role, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
     if obstacle := rollback.volume_obstacle(role, fallback.version):
         return obstacle
-    return _why_only_reported(role, watch, fallback)
+    return _why_only_reported(role, watch, fallback, assessment)
 
 
-def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback) -> str | None:
-    risk = fallback.risk
+def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback, assessment: Assessment) -> str | None:
+    risk = watch_policy.remaining_risk(fallback.risk, assessment)
     linked = [partner.name for partner in role.partners if partner.state.version == watch.verdict.version]
     if linked and risk is None:
         risk = f"{linked[0]} would be rolled back with it"

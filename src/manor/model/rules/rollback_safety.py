@@ -1,0 +1,130 @@
+"""Decide whether an earlier release can still read a project's data.
+
+It can if the schemas are as it left them, no database server has changed, and the changed services have kept their base
+image and have only plain files in their volumes, none of which they rewrote before they were ready. Whatever was not
+observed is a doubt. The scheduler's `data_checks.py` gathers the observations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum
+from typing import NamedTuple
+
+from manor.model.data_observation import DataObservation
+from manor.model.role_state import LeftData, Update
+from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.schedule import found_at
+from manor.model.versions import Process
+from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, read_only_volumes
+
+
+class Safety(Enum):
+    SAFE = "nothing that the release depends on has changed"
+    MIGRATED = "a schema or an existing file has changed"
+    BUSY = "a migration may be under way"
+    UNKNOWN = "something could not be observed"
+
+
+class Assessment(NamedTuple):
+    safety: Safety
+    reason: str  # a clause for the user
+
+
+def assess(left: LeftData | None, now: DataObservation) -> Assessment:
+    """Compare the data with how a release left it."""
+    if left is None:
+        return Assessment(Safety.UNKNOWN, "the data was not observed before the update")
+    if change := left.rewritten or describe_schema_change(left, now):
+        return Assessment(Safety.MIGRATED, change)
+    if doubt := left.doubt or left.unobserved:
+        return Assessment(Safety.UNKNOWN, doubt)
+    if now.work:
+        return Assessment(Safety.BUSY, now.work)
+    if doubt := now.unobserved or now.file_doubt:
+        return Assessment(Safety.UNKNOWN, doubt)
+    if left.schemas:
+        return Assessment(Safety.SAFE, f"the schema of {', '.join(left.schemas)} is unchanged")
+    return Assessment(Safety.SAFE, "no existing file was rewritten")
+
+
+def describe_schema_change(left: LeftData, now: DataObservation) -> str | None:
+    """Name the databases that differ. One that is missing on a side counts only if that side is complete."""
+    names = left.schemas.keys() & now.schemas.keys()
+    if not left.unobserved:
+        names |= now.schemas.keys()
+    if not now.unobserved:
+        names |= left.schemas.keys()
+    changed = sorted(name for name in names if left.schemas.get(name) != now.schemas.get(name))
+    return f"the schema of {', '.join(changed)} has changed" if changed else None
+
+
+def update_commands(role: RoleRound) -> list[str]:
+    """Return the commands that every update runs."""
+    return [step.run for step in role.declaration.steps if step.run is not None]
+
+
+def written_volumes(role: RoleRound, slot: str, name: str) -> list[str]:
+    """Return the volumes that a daemon or command of a slot can write to."""
+    contents = role.state.slots[slot]
+    setup = contents.daemons.get(name) or contents.commands.get(name)
+    if setup is None:
+        return []
+    process = _processes(role, slot).get(name)
+    volumes = set(binding_volumes(role, setup)) - read_only_volumes(process and process.volume_mounts)
+    return sorted(volume for volume in volumes if not volume.endswith(NETWORK_ANCHOR_SUFFIX))
+
+
+def find_doubt(role: RoleRound, update: Update) -> str | None:
+    """Return what an update changes that no observation of the data can vouch for."""
+    return next(_doubts(role, update), None)
+
+
+def _doubts(role: RoleRound, update: Update) -> Iterator[str]:
+    before = _processes(role, update.source)
+    after = _processes(role, update.target)
+    if not before or not after:
+        yield "the nodes no longer keep both releases"
+    for partner in role.partners:
+        yield f"{partner.name} would be rolled back with it"
+    for daemon in sorted({*role.changed_daemons(update.source), *role.changed_daemons(update.target)}):
+        if daemon in role.state.databases:
+            yield f"the database {daemon} has changed"
+    for name in (*role.changed_daemons(update.target), *update_commands(role)):
+        gained = set(written_volumes(role, update.target, name)) - _all_written_volumes(role, update.source)
+        if gained:
+            yield f"the volume `{min(gained)}` is new"
+        if name in before and name in after and not _keeps_base_image(before[name], after[name]):
+            yield f"{name} has a new base image"
+        if name not in before and name in role.declaration.daemons and written_volumes(role, update.target, name):
+            yield f"{name} is new to its volume"
+        mounts = after[name].volume_mounts if name in after else None
+        if isinstance(mounts, Mapping) and any(found_at(mount, "volume") == HOST for mount in mounts.values()):
+            yield f"{name} writes to a directory of its node"
+
+
+def _all_written_volumes(role: RoleRound, slot: str) -> set[str]:
+    return {volume for name in _processes(role, slot) for volume in written_volumes(role, slot, name)}
+
+
+def _processes(role: RoleRound, slot: str) -> Mapping[str, Process]:
+    release = role.versions.usable.get(role.state.slots[slot].version)
+    return {} if release is None else release.commands | release.daemons
+
+
+def _keeps_base_image(before: Process, after: Process) -> bool:
+    """Return whether both are the same pulled image, or were built from the same ones."""
+    if before.image == after.image or (before.base_image and before.base_image == after.base_image):
+        return True
+    if _image_ids(before) != _image_ids(after) or before.untracked_bases != after.untracked_bases:
+        return False
+    # A `before-deploy` command has no source of its own, and its service is compared too.
+    is_built = [process.source is None or found_at(process.source, "build") for process in (before, after)]
+    is_named_by_digest = "@sha256:" in str(found_at(after.source, "image"))
+    return all(is_built) or bool(_image_ids(after)) or (is_named_by_digest and before.source == after.source)
+
+
+def _image_ids(process: Process) -> list[str]:
+    records = process.image_digests if isinstance(process.image_digests, list) else []
+    return sorted(str(found_at(record, "id")) for record in records)

@@ -1,0 +1,201 @@
+"""Have the nodes observe a Compose project's data, for the rule in `model/rules/rollback_safety.py`.
+
+An update waits for the first observation, which is recorded as how the old release left the data. Others follow after
+its migrations, at its end, and whenever a rollback is considered. A leader too old to know this drops the records, so
+they count as unknown.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.delivery.project_section import read_project_section
+from manor.model.data_observation import DataObservation, DataRequest, merge_observations
+from manor.model.role_state import DataCheck, LeftData, Update
+from manor.model.rules.role import RoleRound
+from manor.model.rules.rollback_safety import Assessment, Safety, assess, find_doubt, update_commands, written_volumes
+from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.schedule import found_at
+from manor.verwalter.scheduler.roles.migrations import migrations_of
+from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
+
+RESPONSE_WITHIN_MS: Final = 12_000
+FRESH_MS: Final = 2_000
+
+
+def follow_data(role: RoleRound) -> None:
+    """Take the nodes' responses, and request the observations that the update calls for. Idempotent."""
+    state = role.state
+    update = state.update
+    _collect(role)
+    followed = state.data_check and state.data_check.update
+    if update is not None and role.incoming_version is not None and update.id != followed:
+        _begin(role, update)
+    check = state.data_check
+    if check is None or not check.baseline or check.pending:
+        return
+    if update is None or update.id != check.update:
+        check.stage = "ended"
+        request_observation(role)
+    elif check.stage == "begun" and 0 < len(migrations_of(role)) <= update.step:
+        check.stage = "migrated"
+        request_observation(role)
+
+
+def awaits_baseline(role: RoleRound) -> bool:
+    """Return whether the update must not start anything yet. Sets `waits_for`."""
+    check = role.state.data_check
+    if check is None or not check.pending or check.pending != check.baseline:
+        return False
+    role.waits_for = "the fingerprint of the data"
+    return True
+
+
+def assess_now(role: RoleRound, version: str) -> Assessment | None:
+    """Return whether a version can read the data as it is now, or None while the nodes are finding out."""
+    check = role.state.data_check
+    if check is not None and version in role.state.left_data:
+        if not 0 <= role.now - check.observed_ts < FRESH_MS:
+            request_observation(role)
+        if check.pending:
+            return None
+    return assess_last(role, version)
+
+
+def assess_last(role: RoleRound, version: str) -> Assessment:
+    """Return that for the last observation, however old it is."""
+    check = role.state.data_check
+    assessment = (
+        assess(None, DataObservation()) if check is None else assess(role.state.left_data.get(version), check.latest)
+    )
+    update = role.state.update
+    if assessment.safety is Safety.SAFE and update is not None and update.run is not None:
+        return Assessment(Safety.BUSY, "a job of the update is running")
+    return assessment
+
+
+def request_observation(role: RoleRound) -> None:
+    """Open a request, unless one is open."""
+    check = role.state.data_check
+    if check is not None and not check.pending:
+        check.count += 1
+        check.pending = f"{role.now}.{check.count}"
+        check.requested_ts = role.now
+        _collect(role)
+
+
+def data_request(role: RoleRound) -> DataRequest | None:
+    """Return the role's entry in the service map."""
+    check = role.state.data_check
+    if check is None or not (check.pending or check.baseline):
+        return None
+    return DataRequest(
+        id=check.pending,
+        baseline=check.baseline,
+        volumes={name: host for name, host in _volume_hosts(role).items() if host is not None},
+        entries=check.entries,
+        job_volumes=check.job_volumes,
+    )
+
+
+def _begin(role: RoleRound, update: Update) -> None:
+    state = role.state
+    if state.data_check is not None and state.data_check.baseline:
+        _add_findings(role, doubt="the files were not checked after an earlier update")
+    kept = {state.previous, *state.earlier[-role.declaration.keep_versions :]}
+    state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
+    release = role.versions.usable.get(state.slots[update.target].version)
+    is_compose = release is not None and read_project_section(release.project) is not None
+    has_started = bool(update.goals or update.step or update.run)
+    if not is_compose or not _volume_hosts(role) or has_started or update.rollback:
+        _add_findings(role, doubt="the data was not observed during an update")
+        state.data_check = DataCheck(update=update.id) if state.left_data else None
+        return
+    daemons = role.changed_daemons(update.target)
+    job_volumes = {name for job in update_commands(role) for name in written_volumes(role, update.target, job)}
+    count = 1 if state.data_check is None else state.data_check.count + 1
+    state.data_check = DataCheck(
+        update=update.id,
+        count=count,
+        pending=f"{role.now}.{count}",
+        baseline=f"{role.now}.{count}",
+        requested_ts=role.now,
+        entries={
+            role.entry(name, update.target): tuple(written_volumes(role, update.target, name)) for name in daemons
+        },
+        job_volumes=tuple(sorted(job_volumes)),
+    )
+    _collect(role)
+
+
+def _collect(role: RoleRound) -> None:
+    """Close the open request once every node has responded, or one cannot."""
+    state = role.state
+    check = state.data_check
+    if check is None or not check.pending:
+        return
+    observation = _merge_responses(role, check)
+    if observation is None:
+        role.wake(check.requested_ts + RESPONSE_WITHIN_MS)
+        return
+    update = state.update
+    if check.pending == check.baseline and update is not None and update.id == check.update:
+        state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
+        doubt = find_doubt(role, update) or observation.unobserved or observation.file_doubt
+        if not doubt and not observation.schemas and (commands := update_commands(role)):
+            doubt = f"{commands[0]} ran, but the project has no database that manor can observe"
+        _add_findings(role, doubt=doubt)
+    _add_findings(role, rewritten=observation.rewritten)
+    if check.baseline and check.stage == "ended":
+        _add_findings(role, doubt=observation.file_doubt)
+        check.baseline = ""
+    check.pending = ""
+    check.latest = observation
+    check.observed_ts = role.now
+
+
+def _add_findings(role: RoleRound, *, doubt: str = "", rewritten: str = "") -> None:
+    """Record what an update has done. That stands between the data and every earlier release."""
+    role.state.left_data = {
+        version: replace(left, doubt=left.doubt or doubt, rewritten=left.rewritten or rewritten)
+        for version, left in role.state.left_data.items()
+    }
+
+
+def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | None:
+    volume_hosts = _volume_hosts(role)
+    parts = [_failure(f"each node has its own volume `{name}`") for name, host in volume_hosts.items() if host is None]
+    placed = (host for slots in role.state.place.values() for counts in slots.values() for host in counts)
+    living = (host for host in placed if host in role.nodes and role.nodes[host].state != "dead")
+    for host in sorted({*living, *filter(None, volume_hosts.values())}):
+        node = role.nodes.get(host)
+        if node is None or node.state in ("dead", "unmanaged") or node.supervisor_stopped:
+            parts.append(_failure(f"{host} does not respond"))
+        elif node.reported and node.data_observations is None:
+            parts.append(_failure(f"manor on {host} is too old to observe the data"))
+        elif found_at(node.data_observations, str(role.sandbox), "id") == check.pending:
+            parts.append(msgspec.convert(found_at(node.data_observations, str(role.sandbox)), DataObservation))
+        elif role.now < check.requested_ts + RESPONSE_WITHIN_MS:
+            return None
+        else:
+            parts.append(_failure(f"{host} did not observe the data in time"))
+    if role.now > check.requested_ts + RESPONSE_WITHIN_MS:  # as after an election
+        parts.append(_failure("the data was not observed in time"))
+    return merge_observations(check.pending, parts)
+
+
+def _failure(reason: str) -> DataObservation:
+    return DataObservation(unobserved=reason, file_doubt=reason)
+
+
+def _volume_hosts(role: RoleRound) -> dict[str, str | None]:
+    """Return the project's existing volumes, each with its node if it has only one."""
+    setups = (
+        setup for slot in role.state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())
+    )
+    names = {name for setup in setups for name in binding_volumes(role, setup)}
+    pins = {name: role.pins.get(f"{role.sandbox}/{name}") for name in sorted(names & existing_volumes(role))}
+    return {name: None if pin is None else pin.host for name, pin in pins.items()}

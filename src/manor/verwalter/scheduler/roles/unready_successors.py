@@ -1,0 +1,118 @@
+"""Roll back a successor on a volume that does not become ready, if the old release can still read the data.
+
+A paused service is given up while the waiting requests can still be served. If the rollback is not known to be safe,
+the update records why, and `rollout.py` goes on waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from manor.model.role_state import Update
+from manor.model.rules.pacing import stops_first, writable_volumes
+from manor.model.rules.role import RoleRound
+from manor.model.rules.rollback_safety import Safety
+from manor.model.rules.starts import final_failure, initializing_daemon, reported_instances
+from manor.model.versions import MAX_WAIT_S
+from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
+
+# Besides the old release's start: the two stops, of which one may last its whole grace period, and the observation.
+_ROLLBACK_TAKES_MS: Final = 14_000
+_SLOWER_START_MS: Final = 5_000  # that a healthy successor may need, beyond half as long again as its predecessor
+_NOTICE_MS: Final = 8_000  # for telling the user before the first request fails
+_OBSERVATION_TAKES_MS: Final = 6_000  # on a busy node
+_RETRY_SHARE: Final = 0.1  # of the update's age
+
+
+class _Overdue(NamedTuple):
+    daemon: str
+    fault: str
+    excuse: str = ""  # why it is not given up yet, although requests are about to fail
+
+
+def find_safe_rollback(role: RoleRound) -> str | None:
+    """Return why the update is rolled back now. Otherwise, set its `kept_because` if a successor is overdue."""
+    update = role.state.update
+    assert update is not None
+    is_judged = role.incoming_version is not None and not update.rollback
+    overdue = min(_overdue(role, update), key=lambda late: late.excuse, default=None) if is_judged else None
+    if overdue is None:
+        update.unready = update.kept_because = None
+        update.awaits_data = False
+        return None
+    update.unready = overdue.daemon
+    if overdue.excuse or role.declaration.update.on_failure == "pause":
+        update.kept_because = overdue.excuse or "its updates are set to pause on failure"
+        return None
+    left = role.state.left_data.get(role.state.version)
+    is_final = left is None or bool(left.doubt) or assess_last(role, role.state.version).safety is Safety.MIGRATED
+    if not is_final and update.kept_because is not None and _rests(role, update):
+        return None
+    assessment = (assess_last if is_final else assess_now)(role, role.state.version)
+    if assessment is None:
+        _await_observation(role, update)
+        return None
+    if assessment.safety is Safety.SAFE:
+        return f"{overdue.fault}; the rollback is safe, because {assessment.reason}"
+    update.kept_because = assessment.reason
+    update.awaits_data = assessment.safety is Safety.BUSY
+    role.wake(role.now + FRESH_MS)
+    return None
+
+
+def _await_observation(role: RoleRound, update: Update) -> None:
+    if update.kept_because is not None or role.state.data_check is None:
+        return
+    update.awaits_data = True
+    late_at = role.state.data_check.requested_ts + _OBSERVATION_TAKES_MS
+    role.wake(late_at)
+    if role.now >= late_at:
+        update.kept_because = "the nodes have yet to observe the data"
+
+
+def _rests(role: RoleRound, update: Update) -> bool:
+    """Return whether it is too early to observe again. A new response is always looked at."""
+    observed_ts = 0 if role.state.data_check is None else role.state.data_check.observed_ts
+    retry_at = observed_ts + max(FRESH_MS, int((observed_ts - update.started_ts) * _RETRY_SHARE))
+    role.wake(retry_at)
+    return observed_ts < role.now < retry_at
+
+
+def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
+    patient = initializing_daemon(role)
+    if patient is not None and (failure := final_failure(role, update.target)):
+        yield _Overdue(patient, failure)
+    for daemon in role.changed_daemons(update.target):
+        if not writable_volumes(role, daemon):
+            continue
+        limit_ms = _start_limit_ms(role, update, daemon)
+        is_awaited = daemon in update.predecessors and stops_first(role, daemon)
+        notice_ms = min(limit_ms, _max_wait_ms(role, update) - _NOTICE_MS) if is_awaited else limit_ms
+        for host, instance in reported_instances(role, daemon, update.target):
+            if instance["state"] != "starting":
+                continue
+            role.wake(instance["since"] + notice_ms)
+            role.wake(instance["since"] + limit_ms)
+            if role.now >= instance["since"] + limit_ms:
+                error = f": {instance['error']}" if instance.get("error") else ""
+                remedy = "if it only needs longer, give its health check a `start_period`"
+                yield _Overdue(daemon, f"{daemon} on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}")
+            elif role.now >= instance["since"] + notice_ms:
+                yield _Overdue(daemon, "", f"it gets {limit_ms // 1000} s to start")
+
+
+def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
+    """Return how long a successor may take. Only one for which requests wait gets less than `up-timeout`."""
+    up_timeout_ms = int(role.declaration.update.up_timeout * 1000)
+    predecessor = update.predecessors.get(daemon)
+    if predecessor is None or not stops_first(role, daemon):
+        return up_timeout_ms
+    in_time_ms = _max_wait_ms(role, update) - _ROLLBACK_TAKES_MS - predecessor.start_ms
+    return min(up_timeout_ms, max(in_time_ms, predecessor.start_ms * 3 // 2 + _SLOWER_START_MS))
+
+
+def _max_wait_ms(role: RoleRound, update: Update) -> int:
+    """Return how long requests wait. A shorter setting than the default does not shorten a start."""
+    release = role.versions.usable.get(role.state.slots[update.target].version)
+    return 1000 * max(MAX_WAIT_S, 0 if release is None else release.max_wait_s)
