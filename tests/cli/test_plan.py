@@ -250,7 +250,8 @@ def test_a_rollback_across_a_rename_stops_first(project):
     project.build(service="db")
     project.manor("deploy --no-build --strict")
     plan = project.manor("rollback --dry-run").splitlines()
-    assert plan[1:] == ["shop: would add app (stop-first)", "shop: would remove db (stop-first)"]
+    assert "whether the schema has changed" in plan[0]
+    assert plan[2:] == ["shop: would add app (stop-first)", "shop: would remove db (stop-first)"]
     project.manor("rollback --strict")
     assert not project.cluster.has_overlapped
 

@@ -11,6 +11,7 @@ import pytest
 from manor.demo.wait import wait_until
 from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
+from tests.compose.safe_rollbacks import check_an_unhealthy_release_is_rolled_back_unless_it_migrated, deploy_gallery
 from tests.demo.snapshot import installed_tree
 from tests.docs.previews import follow_preview_guide
 from tests.vagga.oci_images import busybox_layer, write_layout
@@ -254,6 +255,12 @@ def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
         assert (bad["result"], bad["verdict"]["outcome"]) == ("failed", "rolled back")
         assert bad["changes"] == [{"service": "app", "kind": "updated", "detail": None}]
         user.manor(project, "down", "--yes")
+
+
+def test_an_unhealthy_release_with_uploads_is_rolled_back_unless_it_migrated(user, tmp_path):
+    project = deploy_gallery(user, tmp_path)
+    check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project)
+    user.manor(project, "down", "-v", "--yes")
 
 
 def nodes_without_volumes(manor):

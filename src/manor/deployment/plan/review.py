@@ -33,6 +33,8 @@ def review_plans(
     for change, plan in zip(changes, plans, strict=True):
         if plan.is_empty and change.wanted.rollback_to is not None:
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
+        elif change.wanted.rollback_to is not None:
+            _show_schema_change(session, plan.project, change.wanted.rollback_to)
     if options.dry_run:
         end_rows(session.display)
     if options.dry_run or (hazards and reaction is OnHazard.ASK):
@@ -42,6 +44,13 @@ def review_plans(
         if plan.guarantees:
             _show_guarantees(session, change, plan, always=options.dry_run)
     confirm_hazards(hazards, reaction, session.note, is_deployment=any(change.built for change in changes))
+
+
+def _show_schema_change(session: Session, project: str, target: str) -> None:
+    from manor.deployment.plan.schema_change import describe_schema_since
+
+    if line := describe_schema_since(session.reads, project, target):
+        session.note(visible(line))
 
 
 def _show_guarantees(session: Session, change: Change, plan: Plan, *, always: bool) -> None:

@@ -1,0 +1,61 @@
+"""Tell whether a project's schema has changed since the target of a rollback."""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import Final
+
+from manor.client.connection import Connection, act
+from manor.client.snapshot import Snapshot, schedule_of
+from manor.client.timeouts import FAST_POLL_S
+from manor.client.wait import Done, Outcome, WaitFailed, Waiting
+from manor.http.client import Client, ClientError
+from manor.model.data_observation import DataObservation
+from manor.model.role_state import LeftData
+from manor.model.rules.rollback_safety import describe_schema_change
+from manor.model.views.services import role_state
+
+# A site may be down meanwhile.
+_OBSERVED_WITHIN_S: Final = 4.0
+
+
+def describe_schema_since(reads: Connection, project: str, target: str) -> str | None:
+    """Have the nodes take the fingerprints, and return a line about them. None for a project without volumes."""
+    state = role_state(schedule_of(reads.get("/v1/schedule")), project)
+    if state is None:
+        return None
+    left = state.left_data.get(target)
+    if left is not None and state.data_check is not None:
+        return _compare(project, target, left, _observe(reads.agent, project, state.data_check.latest.id))
+    if any(setup.volumes for slot in state.slots.values() for setup in slot.daemons.values()):
+        return f"{project}: it is not known whether the schema has changed since {target}, which has no fingerprint"
+    return None
+
+
+def _compare(project: str, target: str, left: LeftData, now: DataObservation) -> str:
+    if change := describe_schema_change(left, now):
+        return f"warning: {project}: {change} since {target}, which may not work with it; a rollback does not undo that"
+    if doubt := left.unobserved or now.unobserved:
+        return f"{project}: it is not known whether the schema has changed since {target}: {doubt}"
+    if left.rewritten:
+        return f"warning: {project}: no schema has changed since {target}, but {left.rewritten}"
+    if not left.schemas:
+        return f"{project}: manor sees no database in the project, and cannot tell whether one elsewhere has changed"
+    return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}"
+
+
+def _observe(agent: Client, project: str, last_id: str) -> DataObservation:
+    with contextlib.suppress(ClientError, WaitFailed):
+        if act(agent, role=project, action="observe_data").get("ok"):
+            connection = Connection(agent)
+            condition = partial(_observed, project, last_id)
+            return connection.wait(condition, within_s=_OBSERVED_WITHIN_S, every_s=FAST_POLL_S, unknown_within_s=0)
+    return DataObservation(unobserved="the nodes did not take a fingerprint in time")
+
+
+def _observed(project: str, last_id: str, snapshot: Snapshot) -> Outcome[DataObservation]:
+    state = role_state(snapshot.schedule, project)
+    if state is None or state.data_check is None or state.data_check.latest.id == last_id:
+        return Waiting("the fingerprint of the data")
+    return Done(state.data_check.latest)

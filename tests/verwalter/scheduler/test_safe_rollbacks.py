@@ -1,0 +1,242 @@
+"""A bad release with a volume or a migration is rolled back if, and only if, its data was seen to allow that."""
+
+import copy
+
+import msgspec
+import pytest
+
+from manor.client.conditions.rollout import Observation, Rollout, Trouble
+from manor.client.connection import Connection
+from manor.deployment.plan import schema_change
+from manor.model.views.listings import describe_roles
+from tests.verwalter.scheduler.simulated_cluster import answer_to, images
+from tests.verwalter.scheduler.watched_project import WatchedProject
+
+BUILT = {"source": {"build": "."}, "image_digests": [{"id": "python-3.12"}]}
+WEB = {"image": "web.v1", "named_volumes": ["uploads"], "named_ports": ["8000/tcp"], "patient": True, **BUILT}
+SHOP = {
+    "project": {"name": "shop", "kind": "compose"},
+    "pause_max_wait": 30,
+    "daemons": {
+        "web": WEB,
+        "worker": {"image": "worker.v1", **BUILT},
+        "db": {"image": "db.v1", "named_volumes": ["db"]},
+    },
+    "commands": {"migrate": {"image": "web.v1", **BUILT}},
+    "role": {
+        "daemons": {"web": {"after": ["db"], "networks": ["default"]}, "worker": {}, "db": {}},
+        "commands": {"migrate": {"before-deploy": True}},
+    },
+}
+UNHEALTHY = {"state": "starting", "error": "status 1"}
+HANGING = {"state": "starting", "open_ports": {}}
+AT_LOCALHOST = {"state": "starting", "open_ports": {"loopback": [8000]}}
+MIGRATED = {"schemas": {"db": "second"}}
+
+
+class Shop(WatchedProject):
+    """`reported` has fields of instances, by image."""
+
+    def __init__(self, first=SHOP, **options):
+        super().__init__(copy.deepcopy(first), data={"schemas": {"db": "first"}}, **options)
+        self.reported = {"web.v1": {"start_ms": 2_000}, "db.v1": {"database": "db"}}
+        self.edit = self._edit
+        self.run(5)
+
+    def _edit(self, document):
+        for node in document["nodes"].values():
+            for instance in ((node.get("report") or {}).get("instances") or {}).values():
+                if instance["image"].startswith("web."):
+                    instance["open_ports"] = {"reachable": [8000]}
+                instance.update(self.reported.get(instance["image"], {}))
+
+    def deploy_web(self, version="v2", **process):
+        daemons = copy.deepcopy(self.play.runtime["shop"][self.state.version]["daemons"])
+        daemons["web"] |= process
+        self.deploy(version, "web", daemons=daemons)
+
+    def run_until(self, image):
+        assert any(image in images(self.play) for _ in self.play.rounds(1))
+        return self.play.now
+
+    @property
+    def role(self):
+        return describe_roles(self.play.schedule, {}, ())["shop"]
+
+
+@pytest.mark.parametrize("fault", [UNHEALTHY, HANGING, AT_LOCALHOST])
+def test_a_successor_that_is_not_ready_is_rolled_back_while_requests_wait(fault):
+    shop = Shop()
+    shop.reported["web.v2"] = fault
+    shop.deploy_web()
+    started_at = shop.run_until("web.v2")
+    assert 5_000 < shop.run_until("web.v1") - started_at < 20_000
+    assert shop.state.failed["v2"].reason.endswith("; the rollback is safe, because the schema of db is unchanged")
+
+
+OBSTACLES = [
+    (MIGRATED, {}, "the schema of db has changed"),
+    ({"schemas": {"db": "first", "uploads/new.db": "x"}}, {}, "the schema of uploads/new.db has changed"),
+    ({"rewritten": "a file was rewritten"}, {}, "a file was rewritten"),
+    ({"schemas": {}, "unobserved": "db has no client"}, {}, "db has no client"),
+    ({"file_doubt": "it holds another store"}, {}, "it holds another store"),
+    (None, {}, "did not observe the data in time"),
+    ({}, {"image_digests": [{"id": "python-3.13"}]}, "web has a new base image"),
+    ({}, {"untracked_bases": ["docker://python@sha256:1"]}, "web has a new base image"),
+    ({}, {"source": {"image": "app:2"}, "image_digests": [{"id": "app-2"}]}, "web has a new base image"),
+    ({}, {"volume_mounts": {"/srv": {"volume": "/"}}}, "web writes to a directory of its node"),
+]
+
+
+@pytest.mark.parametrize(("seen", "process", "reason"), OBSTACLES)
+def test_otherwise_it_stays_and_the_command_names_the_rollback_before_a_request_fails(seen, process, reason):
+    shop = Shop()
+    shop.reported["web.v2"] = UNHEALTHY
+    shop.deploy_web(**process)
+    shop.run_until("web.v2")
+    shop.data = None if seen is None else shop.data | seen
+    shop.run(27)
+    events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
+    [trouble] = [event for event in events if isinstance(event, Trouble)]
+    assert trouble.cause.endswith(reason if seen is not None else "the nodes have yet to observe the data")
+    assert "`manor rollback -p shop`" in trouble.remedy
+    shop.run(100)
+    assert ("web.v2" in images(shop.play), shop.role.update.overdue) == (True, "web")
+
+
+@pytest.mark.parametrize(("seen", "process", "reason"), OBSTACLES)
+def test_otherwise_a_release_that_serves_errors_is_only_reported(seen, process, reason):
+    shop = Shop(failing={"web.v2": 0.5})
+    shop.deploy_web(**process)
+    shop.run_until("web.v2")
+    shop.data = None if seen is None else shop.data | seen
+    assert shop.run(90) == "v2"
+    assert shop.verdict.kept_because.endswith(reason)
+
+
+def test_a_release_that_serves_errors_is_rolled_back_if_its_migration_did_nothing():
+    shop = Shop(failing={"web.v2": 0.5})
+    shop.deploy_web()
+    assert shop.run(60) == "v1"
+    assert shop.verdict.reason.endswith("; the rollback is safe, because the schema of db is unchanged")
+
+
+def test_a_schema_that_changes_late_in_the_watch_counts():
+    shop = Shop()
+    shop.deploy_web()
+    assert (shop.run(60), shop.verdict.only_reports) == ("v2", False)
+    shop.data = MIGRATED
+    shop.failing = {"web.v2": 1}
+    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema of db has changed")
+
+
+@pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v2"), ({"unobserved": "db has no client"}, "v1")])
+def test_a_release_that_declares_no_migration_is_kept_only_if_one_was_seen(seen, version):
+    first = copy.deepcopy(SHOP) | {"commands": {}}
+    del first["role"]["commands"], first["daemons"]["web"]["named_volumes"]
+    shop = Shop(first, failing={"web.v2": 0.5})
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data = seen
+    assert shop.run(60) == version
+
+
+@pytest.mark.parametrize("case", ["database changed", "no database", "old node", "no baseline", "old leader"])
+def test_what_was_not_observed_from_the_start_is_never_safe(case):
+    shop = Shop(failing={"web.v2": 0.5})
+    working = shop.data
+    if case == "old node":
+        shop.edit = lambda document: [node["report"].pop("data_observations") for node in document["nodes"].values()]
+    shop.data = {"no database": {}, "no baseline": None}.get(case, working)
+    shop.deploy("v2", "web", *["db"] * (case == "database changed"))
+    shop.run_until("web.v2")
+    if case == "no baseline":
+        shop.data = working
+    if case == "old leader":
+        for key in ("left_data", "data_check"):
+            del shop.play.schedule["state"]["shop"][key]
+    assert shop.run(90) == "v2"
+    assert shop.verdict.kept_because.startswith("v2 ran the migration migrate, and ")
+
+
+def test_nothing_starts_before_the_first_fingerprint():
+    shop = Shop()
+    shop.data = None
+    shop.deploy_web()
+    shop.run(10)
+    assert (shop.state.runs, shop.state.update.goals, shop.state.update.step) == ({}, {}, 0)
+    assert shop.run(40) == "v2"
+
+
+@pytest.mark.parametrize("fault", [UNHEALTHY, AT_LOCALHOST])
+def test_a_successor_at_work_is_rolled_back_when_that_ends(fault):
+    shop = Shop()
+    shop.reported["web.v2"] = fault
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data["work"] = "files are being written"
+    shop.run(45)
+    assert (shop.role.update.kept_because, shop.role.update.overdue) == ("files are being written", msgspec.UNSET)
+    del shop.data["work"]
+    ended_at = shop.play.now
+    assert shop.run_until("web.v1") - ended_at < 10_000
+
+
+def test_a_successor_may_start_as_slowly_as_its_predecessor():
+    shop = Shop()
+    shop.reported = {"web.v1": {"start_ms": 40_000}, "web.v2": HANGING}
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.run(27)
+    assert shop.role.update.kept_because == "it gets 65 s to start"
+    shop.run(25)
+    del shop.reported["web.v2"]
+    assert shop.run(20) == "v2"
+
+
+def test_a_release_is_not_rolled_back_across_the_migration_of_the_one_before():
+    shop = Shop(failing={"web.v2": 0.5, "web.v3": 0.5})
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data = MIGRATED
+    assert shop.run(60) == "v2"
+    shop.deploy_web("v3")
+    assert (shop.run(60), shop.verdict.fallback, shop.verdict.kept_because) == (
+        "v3",
+        "v1",
+        "the schema of db has changed",
+    )
+
+
+class Agent:
+    """The API of the simulated leader."""
+
+    def __init__(self, shop):
+        self._shop = shop
+
+    def get(self, path, into=object):
+        self._shop.run(1)
+        responses = {"/v1/schedule": {"data": self._shop.play.schedule}, "/v1/status": {"leader": {"hostname": "n1"}}}
+        return msgspec.convert(responses[path], into)
+
+
+@pytest.mark.parametrize(
+    ("target", "seen", "line"),
+    [
+        ("v1", {}, "shop: the schema of db has not changed since v1"),
+        ("v1", MIGRATED, "warning: shop: the schema of db has changed since v1"),
+        (
+            "v1",
+            {"schemas": {}, "unobserved": "why"},
+            "shop: it is not known whether the schema has changed since v1: why",
+        ),
+        ("v0", {}, "shop: it is not known whether the schema has changed since v0, which has no fingerprint"),
+    ],
+)
+def test_manor_rollback_compares_the_schema_as_it_is_now(monkeypatch, target, seen, line):
+    shop = Shop()
+    shop.deploy_web()
+    shop.run(30)
+    shop.data |= seen
+    monkeypatch.setattr(schema_change, "act", lambda _, **action: answer_to(shop.play, **action))
+    assert schema_change.describe_schema_since(Connection(Agent(shop)), "shop", target).startswith(line)
