@@ -26,8 +26,8 @@ def release(name, image, declared=None, update="rolling"):
     }
 
 
-def start(first):
-    """Return a cluster whose instances take 8 s to stop, and the number of live ones in each round."""
+def start(first, stop_s=8, **stopping):
+    """Return a cluster whose instances take a while to stop, and the number of live ones in each round."""
     play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 1}}")
     play._versions["broken"] = NewVersion(role="site", name="", like="", broken=True)
     last_seen = {}
@@ -39,8 +39,8 @@ def start(first):
             sandbox.update(volumes=["data"], free_gib=10)
         instances = node["report"]["instances"]
         last_seen.update({name: play.now for _, name in running(play)})
-        for name in (name for name, at in last_seen.items() if play.now - at < 8000):
-            instances.setdefault(name, {"state": "stopping", "since": 0, "image": ""})
+        for name in (name for name, at in last_seen.items() if play.now - at < stop_s * 1000):
+            instances.setdefault(name, {"state": "stopping", "since": 0, "image": ""} | stopping)
         for instance in instances.values():
             if instance["image"].startswith("postgres"):
                 instance["database"] = "data"
@@ -57,6 +57,14 @@ def act(play, action, **fields):
     answer = answer_to(play, role="site", action=action, **fields)
     settle(play)
     return answer
+
+
+@pytest.mark.parametrize(("stopping", "image"), [({}, "new"), ({"drained": True}, "old")])
+def test_a_long_drain_does_not_count_against_the_new_release_but_a_stuck_stop_does(stopping, image):
+    play, _ = start(release("app", "old"), stop_s=100, **stopping)
+    play.runtime["site"]["v2"] = release("app", "new")
+    act(play, "start_update", version="v2")
+    assert images(play) == {image}
 
 
 @pytest.mark.parametrize("update", ["rolling", "blue-green"])

@@ -273,6 +273,16 @@ class RoleRound:
             if node is not None and node.state != "dead" and node.mode != "maintenance"
         )
 
+    def is_draining(self, daemon: str, slot: str) -> bool:
+        """Return whether a retired instance of the slot still finishes its requests. lithos limits that time."""
+        pattern = self._instance_pattern([daemon], slot)
+        nodes = (node for node in map(self.nodes.get, self.state.hosts) if node is not None and node.state == "alive")
+        return any(
+            pattern.fullmatch(name) and instance["state"] == "stopping" and not instance.get("drained")
+            for node in nodes
+            for name, instance in (node.instances or {}).items()
+        )
+
     def has_failing_predecessor(self, daemon: str, slot: str) -> bool:
         """Return whether a live node reports an error for this entry, but with another image than the slot's."""
         pattern = self._instance_pattern([daemon], slot)

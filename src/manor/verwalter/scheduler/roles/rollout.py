@@ -234,7 +234,9 @@ def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str]
             unreached.append(daemon)
             role.waits_for = role.waits_for or _describe_wait(role, daemon, growing)
     if unreached:
-        if not _awaits_unmanaged(role, update, unreached, growing):
+        if any(role.is_draining(daemon, update.shrinking) for daemon in unreached):
+            _suspend_timeout(role, update)
+        elif not _awaits_unmanaged(role, update, unreached, growing):
             _check_timeout(role, update, role.waits_for or "", only_forward=True)
         return False
     if share >= 100 and not daemons and awaits_ingress(role):
