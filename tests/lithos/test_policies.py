@@ -159,6 +159,15 @@ def test_a_starting_instance_has_failed_its_check_when_docker_would_say_so(optio
     assert world.status().check_failed is not True
 
 
+@pytest.mark.parametrize("failures", [0, 1])
+def test_an_instance_says_whether_its_first_check_passed(failures: int) -> None:
+    world = running(instance(readiness=Probe(tcp="80", timing="docker", interval=10.0, deadline=600.0)))
+    for failure in ["refused"] * failures + [None]:
+        world.tick(10.0)
+        world.tell(e.ProbeDone(world.id(), failure))
+    assert (world.status().state, world.status().passed_first_check is True) == ("ready", not failures)
+
+
 def test_dockers_timing() -> None:
     plain = Probe(tcp="80", timing="docker", interval=10.0)
     assert probe_times(running(instance(readiness=plain)), 35, takes_s=1.0) == [10, 21, 32]

@@ -17,10 +17,13 @@ from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.output import JOURNAL, log_of
 from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
 from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
+from manor.lithos.policies import first_probe_in_s
 from manor.lithos.validation.results import Address, Broken, DesiredState, Instance, ResolvedProbe
 from manor.lithos.validation.sandbox_changes import describe_pending
 
 ALL_ADDRESSES: Final = ("0.0.0.0", "::")
+
+_CHECK_TAKES_S: Final = 2.0
 
 
 class Phase(Enum):
@@ -209,6 +212,7 @@ class Slot:
             awaits_schedule=self.awaits_schedule or UNSET,
             check_cannot_run=check_cannot_run or UNSET,
             check_failed=self._has_failed_check or UNSET,
+            passed_first_check=self._has_passed_first_check or UNSET,
             hook_failed=bool(hook_failure) or UNSET,
             writes_to_host=(instance is not None and instance.writes_to_host) or UNSET,
             database=self.awaited_database or (record.database if record else None) or UNSET,
@@ -226,6 +230,15 @@ class Slot:
         if self.instance is not None:
             return describe_pending(self.record.sandbox_settings, self.instance.sandbox_settings)
         return None if self.broken is None else f"runs with its earlier config and cannot restart: {self.broken.reason}"
+
+    @property
+    def _has_passed_first_check(self) -> bool:
+        """Return whether it became ready at its first regular check, so that its start may have been much shorter."""
+        readiness = self.instance.readiness if self.instance is not None else None
+        if readiness is None or self.record is None or self.record.ready_at is None:
+            return False
+        first_s = first_probe_in_s(readiness, 0.0, starting=True)
+        return 0 < first_s <= self.record.ready_at - self.record.process_started_at < first_s + _CHECK_TAKES_S
 
     @property
     def _has_failed_check(self) -> bool:

@@ -67,6 +67,7 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True):
     drained: bool | msgspec.UnsetType = msgspec.UNSET  # it has been sent its stop signal
     open_ports: ListeningPorts | msgspec.UnsetType = msgspec.UNSET
     start_ms: int | msgspec.UnsetType = msgspec.UNSET  # how long one with `open_ports` took to become ready
+    passed_first_check: bool | msgspec.UnsetType = msgspec.UNSET  # so it may have needed much less than that
     crashed_after_ms: int | msgspec.UnsetType = msgspec.UNSET  # its longest run that ended in a crash
     crash_loop: bool | msgspec.UnsetType = msgspec.UNSET  # whatever `state` is at this moment
     failed_starts: int | msgspec.UnsetType = msgspec.UNSET  # in a row, before its program ran

@@ -73,6 +73,7 @@ class Predecessor(_Fixed, frozen=True, kw_only=True):
 
     ports: list[int] = []
     start_ms: int = 0
+    passed_first_check: bool = False  # so `start_ms` shows only when that was due
 
 
 class Update(_State, kw_only=True):

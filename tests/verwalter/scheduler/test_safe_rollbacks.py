@@ -182,6 +182,15 @@ def test_a_successor_at_work_is_rolled_back_when_that_ends(fault):
     assert shop.run_until("web.v1") - ended_at < 10_000
 
 
+def test_a_long_interval_of_the_check_delays_neither_the_decision_nor_the_old_release():
+    shop = Shop()
+    shop.reported = {"web.v1": {"start_ms": 30_000, "passed_first_check": True}, "web.v2": UNHEALTHY}
+    shop.deploy_web()
+    started_at = shop.run_until("web.v2")
+    assert shop.run_until("web.v1") - started_at < 23_000
+    assert shop.play.schedule["network"]["services"]["shop/web"]["expected_ports"]["web-a"]["inherited"] == [8000]
+
+
 def test_a_successor_may_start_as_slowly_as_its_predecessor():
     shop = Shop()
     shop.reported = {"web.v1": {"start_ms": 40_000}, "web.v2": HANGING}

@@ -299,6 +299,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         awaits_schedule: present while that is the first schedule after a boot.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
         check_failed: present while it has not been ready yet, and Docker would call it unhealthy.
+        passed_first_check: present if it became ready at its first regular check, so `start_ms` is an upper bound.
         writes_to_host: present if it has a `!Persistent` volume.
         hook_failed: present while the last attempt of a `post-start` hook has failed.
         database: the volume on which it runs a database server, or waits to; the mount point of a host path.
@@ -344,6 +345,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     starts_empty: bool | msgspec.UnsetType = msgspec.UNSET
     unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     check_failed: bool | msgspec.UnsetType = msgspec.UNSET
+    passed_first_check: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,6 +14,7 @@ from manor.model.ingress.routes import long_route, parse_domain, parse_published
 from manor.model.network.expected_ports import EPHEMERAL_PORTS, ExpectedPorts, ListeningPorts
 from manor.model.role_state import Predecessor, Update
 from manor.model.rules.nodes import READY
+from manor.model.rules.pacing import stops_first
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import may_convert_data, reported_instances
 
@@ -81,6 +82,18 @@ def expected_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
     )
 
 
+def returning_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
+    """Return where the old instances listened, while their update is undone.
+
+    lithos checks them as soon as they do so again, because requests may be waiting.
+    """
+    update = role.state.update
+    ports = tuple(port for port in _predecessor(role, daemon).ports if port not in EPHEMERAL_PORTS)
+    if update is None or not update.backward or not ports or not stops_first(role, daemon):
+        return None
+    return ExpectedPorts(inherited=ports, known=ports)
+
+
 def _note_predecessors(role: RoleRound, update: Update) -> None:
     for daemon in role.changed_daemons(update.source):
         if daemon in update.predecessors:
@@ -90,7 +103,10 @@ def _note_predecessors(role: RoleRound, update: Update) -> None:
         if serving:
             common = set.intersection(*(set(_ports_of(instance).reachable) for instance in serving))
             start_ms = max(instance.get("start_ms", 0) for instance in serving)
-            update.predecessors[daemon] = Predecessor(ports=sorted(common), start_ms=start_ms)
+            at_once = all(instance.get("passed_first_check") for instance in serving)
+            update.predecessors[daemon] = Predecessor(
+                ports=sorted(common), start_ms=start_ms, passed_first_check=at_once
+            )
 
 
 def _predecessor(role: RoleRound, daemon: str) -> Predecessor:

@@ -392,6 +392,7 @@ class Reporter:
                 drained=status.drained,
                 open_ports=status.open_ports,
                 start_ms=status.start_ms,
+                passed_first_check=status.passed_first_check,
                 crashed_after_ms=status.crashed_after_ms,
                 failed_starts=status.failed_starts,
                 stores=status.stores,

@@ -11,13 +11,14 @@ import msgspec
 from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
+from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.role_errors import RoleError
 from manor.model.role_state import Failure, Setup, plain
 from manor.model.rules import pacing
 from manor.model.rules.daemon_ports import listening_ports, routes_with_ports
 from manor.model.rules.handover import is_predecessor, moved_ports, standby_routes
 from manor.model.rules.nodes import Node
-from manor.model.rules.port_evidence import expected_ports
+from manor.model.rules.port_evidence import expected_ports, returning_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
@@ -224,14 +225,20 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
         moves = moved_ports(role, key)
         if moves:
             service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
-        expected = expected_ports(role, key)
-        if expected is not None and role.state.update is not None:
-            entry = role.entry(key, role.state.update.target)
-            service["expected_ports"] = {entry: msgspec.json.decode(msgspec.json.encode(expected))}
+        if expected := _expected_ports_by_entry(role, key):
+            service["expected_ports"] = msgspec.json.decode(msgspec.json.encode(expected))
     if any("routes" in service for service in found.values()):
         for service in found.values():
             hide_from_old_leaders(service)
     return found
+
+
+def _expected_ports_by_entry(role: RoleRound, daemon: str) -> dict[str, ExpectedPorts]:
+    update = role.state.update
+    if update is None:
+        return {}
+    by_slot = {update.target: expected_ports(role, daemon), update.source: returning_ports(role, daemon)}
+    return {role.entry(daemon, slot): ports for slot, ports in by_slot.items() if ports is not None}
 
 
 def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:

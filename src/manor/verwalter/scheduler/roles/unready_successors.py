@@ -20,6 +20,7 @@ from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, a
 # Besides the old release's start: the two stops, of which one may last its whole grace period, and the observation.
 _ROLLBACK_TAKES_MS: Final = 14_000
 _SLOWER_START_MS: Final = 5_000  # that a healthy successor may need, beyond half as long again as its predecessor
+_ASSUMED_START_MS: Final = 8_000  # of a predecessor that was ready whenever it was first checked
 _NOTICE_MS: Final = 8_000  # for telling the user before the first request fails
 _OBSERVATION_TAKES_MS: Final = 6_000  # on a busy node
 _RETRY_SHARE: Final = 0.1  # of the update's age
@@ -108,8 +109,9 @@ def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
     predecessor = update.predecessors.get(daemon)
     if predecessor is None or not stops_first(role, daemon):
         return up_timeout_ms
-    in_time_ms = _max_wait_ms(role, update) - _ROLLBACK_TAKES_MS - predecessor.start_ms
-    return min(up_timeout_ms, max(in_time_ms, predecessor.start_ms * 3 // 2 + _SLOWER_START_MS))
+    start_ms = min(predecessor.start_ms, _ASSUMED_START_MS) if predecessor.passed_first_check else predecessor.start_ms
+    in_time_ms = _max_wait_ms(role, update) - _ROLLBACK_TAKES_MS - start_ms
+    return min(up_timeout_ms, max(in_time_ms, start_ms * 3 // 2 + _SLOWER_START_MS))
 
 
 def _max_wait_ms(role: RoleRound, update: Update) -> int:
