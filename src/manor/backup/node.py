@@ -156,8 +156,9 @@ class Node:
     def publish_due_times(self, due: dict[str, int | None], expected_since: int = 0) -> None:
         with locked_directory(self._private()):
             backups = read_backup_status(self.status_file)
-            if (backups.due, backups.expected_since) != (due, expected_since):
-                self._write_status(replace(backups, due=due, expected_since=expected_since))
+            current = replace(backups, due=due, expected_since=expected_since, is_enabled=self.config_file.exists())
+            if current != backups:
+                self._write_status(current)
 
     def _write_status(self, backups: NodeBackups) -> None:
         write_whole(self.status_file, msgspec.json.encode(backups), durable=True)

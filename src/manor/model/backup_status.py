@@ -115,6 +115,7 @@ class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
     expected_since: int = 0  # by the schedule, a volume without a backup since then is late
     repository: RepositoryInUse | None = None
+    is_enabled: bool = False  # the rest outlives `backup disable`
 
 
 class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,6 +129,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     obstructed: list[str] = []  # the volumes with a `Continuity.obstacle`, whose text may name a project's files
     is_repository_local: bool = False
     is_window_unset: bool = False
+    is_enabled: bool = False  # an older node shows that only once something is `due`
 
 
 def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0) -> BackupReport:
@@ -155,6 +157,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
         newest=newest,
         repository_since=repository.since,
         due=backups.due,
+        is_enabled=backups.is_enabled,
         continuous={key: _summarise(continuity, now) for key, continuity in continuities.items()},
         obstructed=[key for key, continuity in continuities.items() if continuity.obstacle and key in backups.due],
         is_repository_local=repository.is_local,

@@ -8,10 +8,13 @@ import pytest
 import yaml
 
 from manor.deployment.plan.guarantees import describe_guarantees
+from manor.model.backup_status import report_backups
 from manor.model.responses import NodeInfo
 from manor.model.schedule import found_at
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
+from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.pin import ContinuousBackup, RestorableSpan, VolumePin
+from tests.backup.places import node_at
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.docs.pages import DOCS
 from tests.verwalter.scheduler.simulated_cluster import after, running, simulate
@@ -302,3 +305,21 @@ def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins)
     text = "\n".join(describe_guarantees("shop", find_guarantees(release, facts)))
     assert text in (DOCS / "reference/guarantees.md").read_text(), text
+
+
+def test_backups_are_not_asked_for_once_they_are_enabled_although_no_volume_exists_yet(tmp_path):
+    release = unbuilt_release(tmp_path, compose(*PROJECTS["volume"])).metadata
+    node = node_at(tmp_path)
+
+    def asks_for_backups():
+        node.publish_due_times({})
+        backups = report_backups(read_backup_status(node.status_file), [])
+        report = {"id": "n", "hostname": "n", "at": 0, "backups": msgspec.to_builtins(backups)}
+        nodes = {name: msgspec.convert({"report": report}, NodeInfo) for name in ("n1", "n2")}
+        found = find_guarantees(release, ClusterFacts(nodes=nodes))
+        return "it needs backups" in "\n".join(describe_guarantees("shop", found))
+
+    node.config_file.touch()
+    assert not asks_for_backups()
+    node.config_file.unlink()
+    assert asks_for_backups()

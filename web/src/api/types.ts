@@ -115,6 +115,7 @@ export type BackupReport = {
   obstructed?: Array<string>
   is_repository_local?: boolean
   is_window_unset?: boolean
+  is_enabled?: boolean
 }
 
 export type Caller = {

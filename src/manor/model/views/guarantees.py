@@ -346,7 +346,8 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         steps = f"`manor backup restore {self.section.name} --lost`"
         if len(nodes) < NODES_TO_FAIL_OVER:
             steps = f"`manor node forget NODE`, then {steps}"
-        has_backups = any(node.report and node.report.backups and node.report.backups.due for node in nodes)
+        reports = [node.report.backups for node in nodes if node.report and node.report.backups]
+        has_backups = any(report.is_enabled or report.due for report in reports)
         return f"if a node is lost: {steps}{'' if has_backups else '; it needs backups, see `manor backup enable`'}"
 
     def _advise_replication(self) -> str:
