@@ -169,6 +169,16 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
 
 
+def test_a_database_with_increments_names_the_writes_that_a_moment_lacks():
+    increments = [taken(hour, method="paused", is_continuous=True, sequence=hour) for hour in (6, 13)]
+    cluster = facts([], {DATA: pin()}, continuous=Listing(increments=increments))
+    assert reached(cluster, at=6 * HOUR) == (6, False, [])
+    assert reached(cluster, at=12 * HOUR)[2] == [
+        "the last backup of shop/data before 1970-01-01T12:00:00Z is from 1970-01-01T06:00:00Z,"
+        " so any writes in between are missing"
+    ]
+
+
 def test_the_moment_before_a_release_and_the_release_of_a_moment():
     periods = {"v1": [Period(since=HOUR, until=11 * HOUR)], "v2": [Period(since=10 * HOUR)]}
     assert moment_before("v2", "shop", periods) == 10 * HOUR - 1

@@ -53,6 +53,7 @@ def describe_shortfalls(
     databases = [snapshot for snapshot in chosen if snapshot.is_continuous and snapshot.method != FILES]
     rows_until = max(map(moment_of, databases), default=0)
     streamed = {piece.stream.volume for piece in listing.pieces}
+    incremental = {increment.volume for increment in listing.increments}
     for snapshot in chosen:
         moment = moment_of(snapshot)
         if snapshot.id in unchanged:
@@ -62,10 +63,17 @@ def describe_shortfalls(
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
                 f" {format_time(rows_until)}; rows name missing files if any were written in between"
             )
-        elif wanted is not None and snapshot.volume in streamed and moment < wanted - _NEGLIGIBLE_MS:
+        elif wanted is None or moment >= wanted - _NEGLIGIBLE_MS:
+            continue
+        elif snapshot.volume in streamed:
             yield (
                 f"the continuous backup of {snapshot.volume} does not cover {format_time(wanted)}, so the writes after"
                 f" {format_time(moment)} are missing; `manor backup list` shows what it covers"
+            )
+        elif snapshot.volume in incremental:
+            yield (
+                f"the last backup of {snapshot.volume} before {format_time(wanted)} is from {format_time(moment)},"
+                " so any writes in between are missing"
             )
 
 
