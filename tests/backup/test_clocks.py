@@ -56,6 +56,21 @@ def test_backups_from_before_their_volume_existed_are_the_misdated_ones():
     assert restored(snapshots, 4, created, at=2)[0].sequence == 1
 
 
+def test_the_only_backup_of_a_generation_is_misdated_if_it_precedes_that():
+    created = pin("a", START)
+    increment = taken(START - 1, created, sequence=9, is_continuous=True)
+    assert restored([*numbered(1, of=created), increment], 4, created, at=2)[0].sequence == 1
+    (traced,) = history.trace([increment], "own", created, (START + 4) * HOUR)
+    assert (traced.time, traced.is_misdated((START + 4) * HOUR)) == ((START + 4) * HOUR, True)
+
+
+@pytest.mark.parametrize("hours", [(-3, -2, -1), (10, 1, 2, 3)])
+def test_a_backup_that_may_be_later_than_its_date_gets_a_warning(hours):
+    created = pin("a", START)
+    snapshot, [warning] = restored(numbered(*hours, of=created), 20, created, at=5)
+    assert snapshot.sequence == len(hours) and "may be from after the requested time" in warning
+
+
 def test_a_wrong_clock_of_the_operator_does_not_change_the_choice():
     for now in (-MONTH, MONTH):
         assert restored(numbered(1, 2, 3), now)[0].sequence == 3

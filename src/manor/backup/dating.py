@@ -27,9 +27,8 @@ def correct_times(snapshots: Sequence[Snapshot], now: int | None) -> list[Snapsh
     for members in generations.values():
         members.sort(key=lambda snapshot: (snapshot.sequence, snapshot.recorded_time))
         recorded = [snapshot.recorded_time for snapshot in members]
-        # Where the backups disagree, the start of their generation counts as one more, which comes first.
-        start = [] if recorded == sorted(recorded) else [members[0].generation]
-        times = _ordered_times([*start, *recorded], now)[len(start) :]
+        # The start of their generation counts as one more backup, which comes first.
+        times = _ordered_times([members[0].generation, *recorded], now)[1:]
         for snapshot, time in zip(members, times, strict=True):
             if time != snapshot.time:
                 corrected[snapshot.id] = replace(snapshot, time=time, dated=snapshot.recorded_time)

@@ -113,7 +113,7 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
     if chosen is not None and chosen.is_misdated(now):
         warnings.append(f"{_describe_date(chosen)}; it is chosen by the order in which the backups were taken")
     elif chosen is not None and at is not None:
-        warnings += _describe_undated(valid, chosen, now)
+        warnings += _describe_undated(valid, chosen, now) or _describe_set_back(valid, chosen, now)
     return Choice(chosen, warnings)
 
 
@@ -129,6 +129,20 @@ def _describe_undated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
     if following is None or not following.is_misdated(now):
         return []
     return [f"{_describe_date(following)}; it is the next backup, and `--snapshot {short_id(following)}` uses it"]
+
+
+def _describe_set_back(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+    """Return a warning if the chosen backup is dated before something that preceded it, which may have been right."""
+    series = chosen.cluster, chosen.generation, chosen.is_continuous
+    own = (other for other in snapshots if (other.cluster, other.generation, other.is_continuous) == series)
+    preceding = [chosen.generation, *(other.recorded_time for other in own if other.sequence < chosen.sequence)]
+    latest = max((time for time in preceding if not is_future(time, now)), default=0)
+    if not is_future(latest, chosen.time):
+        return []
+    return [
+        f"a clock was set back from {format_time(latest)} before {chosen.node} took {short_id(chosen)} of"
+        f" {chosen.volume}, so that may be from after the requested time; see `manor backup list`"
+    ]
 
 
 def _refuse_unordered(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:

@@ -87,6 +87,13 @@ def test_only_a_time_or_a_loss_uses_the_continuous_backup():
         plan(facts([], {DATA: pin()}, continuous=listing))
 
 
+def test_a_stream_is_cut_at_the_moment_although_its_clock_was_set_back_later():
+    listing = streamed("s", 5, 20)
+    listing.pieces[-1] = replace(listing.pieces[-1], until=6 * HOUR)
+    (candidate,) = moments.candidates(listing, 12 * HOUR)
+    assert (candidate.time, candidate.replay.moment) == (6 * HOUR, 12 * HOUR)
+
+
 def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
     listing = joined(streamed("s", 5, 20, bases=[5, 15]), streamed("t", 22, 30))
     del listing.pieces[5]  # of hour 10

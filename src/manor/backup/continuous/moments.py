@@ -36,11 +36,13 @@ def candidates(listing: Listing, at: int | None) -> list[Snapshot]:
         usable = [one for one in _usable_bases(listing, pieces) if at is None or one[0].time <= at]
         if usable:
             base, snapshot, until = max(usable, key=lambda one: (one[2] if at is None else min(one[2], at), one[0].end))
-            moment = at if at is not None and at < until else None
+            # The last piece is not the latest if its node's clock was set back.
+            latest = max(until, *(piece.until for piece in unbroken_run(pieces, base.redo)))
+            moment = at if at is not None and at < latest else None
             replay = Replay(
                 stream=pieces[0].stream.id, redo=base.redo, consistent=base.end, base_time=snapshot.time, moment=moment
             )
-            found.append(replace(snapshot, time=until if moment is None else moment, replay=replay))
+            found.append(replace(snapshot, time=until if at is None else min(at, until), replay=replay))
     return found
 
 
