@@ -6,16 +6,26 @@ import pytest
 
 from manor.kernel.process import boot_id
 from manor.lithos.formats import applied_schedule as applied_format
-from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon, read_applied_schedule
+from manor.lithos.process_config import (
+    AppliedSchedule,
+    ProcessEntry,
+    ScheduledDaemon,
+    parse_processes,
+    read_applied_schedule,
+)
 from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import applied_schedule
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
-from manor.verwalter.render.deployer import Deployer, Renderer, RoleWork
-from manor.verwalter.render.protocol import RenderResult
+from manor.verwalter.render.deployer import Deployer, Renderer, RoleWork, variables_of_node
+from manor.verwalter.render.protocol import BUILT_IN, RenderResult
+from manor.verwalter.render.templates import ScheduleLookups, Templates
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
+from manor.volumes.pin import read_pins
 from tests.lithos.machine import wait_until
+from tests.verwalter.scheduler.simulated_cluster import after
+from tests.verwalter.scheduler.test_new_volumes import Cluster, service
 
 RUNNING = {"template": "lithos", "daemons": {"db": {"instances": 1}}}
 STOPPED = {"template": "lithos", "daemons": {}}
@@ -133,3 +143,27 @@ def test_lithos_learns_the_daemons_and_volumes_of_a_role_that_is_not_rendered(tm
         boot_id=boot_id(), nodes=3, pending=("shop",), daemons=daemons, generations={"shop/data": 5}
     )
     write(tmp_path, expected, take_schedule)
+
+
+def test_a_returning_nodes_database_matches_the_file_that_it_rendered_before(tmp_path):
+    cluster = Cluster("shop")
+    cluster.deploy(db=service("rows"), web=service(instances=3))
+    node = cluster.settle()["rows"]
+    generation = read_pins(cluster.play.schedule)["shop/rows"].generation
+    variables = variables_of_node(cluster.play.schedule, node)["shop"]
+    text = Templates(BUILT_IN / "lithos", BUILT_IN).render(
+        "processes.yaml.j2", variables, ScheduleLookups({}, {}, None)
+    )
+    entry = parse_processes(text.encode(), "shop.yaml").value["db-a"]
+
+    machine = cluster.play.machines[node]
+    machine.off_since = cluster.play.now
+    machine.instances.clear()
+    after(cluster.play, 2)
+    machine.off_since = None
+    after(cluster.play, 1)
+
+    envelope = Envelope(hash="a", timestamp=1, origin="1", epoch=1, data=cluster.play.schedule)
+    work = RoleWork("shop", variables_of_node(envelope.data, node)["shop"], "lithos")
+    assert applied_schedule._scheduled_daemons(work, envelope, tmp_path)["db-a"] == ScheduledDaemon.of(entry)
+    assert applied_schedule._own_generations(envelope, node) == {"shop/rows": generation}
