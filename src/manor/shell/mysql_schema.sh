@@ -1,6 +1,6 @@
 #!/bin/sh -e
-# Describes the schema of each database, and the rows of the tables whose names match $1 but not $2.
-# Exits with 75 while a schema is being changed, or a client at one of the addresses in $3 writes.
+# Describes the schema of each database, and the rows of the tables whose names match $1.
+# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
 . ./mysql_login.sh
 can_log_in || unavailable
 query() { sql --default-character-set=utf8mb4 -NB "$@"; }
@@ -8,7 +8,7 @@ writers=$(query <<SQL
 select count(*) from information_schema.processlist
 where id <> connection_id() and (
     lower(info) regexp '^[[:space:]]*(alter|create|drop|rename)[[:space:]]' and lower(info) not like '%temporary%'
-    or find_in_set(substring_index(host, ':', 1), '$3')
+    or find_in_set(substring_index(host, ':', 1), '$2')
         and lower(info) regexp '^[[:space:]]*(insert|update|delete|replace|commit)'
 )
 SQL
@@ -36,7 +36,7 @@ statements=$(query -r <<SQL
 select concat('checksum table \`', replace(table_schema, '\`', '\`\`'), '\`.\`', replace(table_name, '\`', '\`\`'), '\`;')
 from information_schema.tables
 where table_schema not in $own and table_type = 'BASE TABLE'
-    and lower(table_name) regexp '$1' and lower(table_name) not regexp '$2'
+    and lower(table_name) regexp '$1'
 SQL
 )
 printf 'set lock_wait_timeout = 2;\n%s\n' "$statements" | query

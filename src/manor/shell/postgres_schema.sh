@@ -1,11 +1,11 @@
 #!/bin/sh -e
-# Describes the schema of each database, and the rows of the tables whose names match $1 but not $2.
-# Exits with 75 while a schema is being changed, or a client at one of the addresses in $3 writes.
+# Describes the schema of each database, and the rows of the tables whose names match $1.
+# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
 # Partitions and temporary tables are left out, because they come and go without a migration.
 . ./postgres_login.sh
 export PGCONNECT_TIMEOUT=3 PGOPTIONS='-c lock_timeout=2s -c statement_timeout=5s'
 command -v psql >/dev/null || unavailable
-is_busy=$(sql -d template1 -v starting="$3" <<'SQL'
+is_busy=$(sql -d template1 -v starting="$2" <<'SQL'
 select exists (
     select from pg_stat_activity
     where pid <> pg_backend_pid() and (
@@ -21,7 +21,7 @@ SQL
 [ "$is_busy" = f ] || exit 75
 names=$(sql -d template1 -c 'select datname from pg_database where datallowconn and not datistemplate' </dev/null)
 printf '%s\n' "$names" | while IFS= read -r name; do
-    PGDATABASE=$name sql -v migrations="$1" -v locks="$2" <<'SQL' || exit 1
+    PGDATABASE=$name sql -v migrations="$1" <<'SQL' || exit 1
 with spaces as (
     select oid, nspname from pg_namespace where nspname !~ '^(pg_|information_schema$|_timescaledb_)'
 ), relations as (
@@ -63,7 +63,7 @@ select format(
     schemaname || '.' || tablename, schemaname, tablename
 )
 from pg_tables
-where lower(tablename) ~ :'migrations' and lower(tablename) !~ :'locks' and schemaname !~ '^pg_'
+where lower(tablename) ~ :'migrations' and schemaname !~ '^pg_'
 \gexec
 SQL
 done

@@ -68,11 +68,12 @@ create table orders (id integer primary key autoincrement);
 create table django_migrations (name text);
 create table alembic_version (version_num text);
 create table knex_migrations_lock (is_locked int);
+create table migration_runs (id int);
 insert into alembic_version values ('a');
 """
 MIGRATIONS = {
     "create table if not exists orders (id int); insert into knex_migrations_lock values (0); analyze": False,
-    "insert into orders values (null)": False,
+    "insert into orders values (null); insert into migration_runs values (1)": False,
     "alter table orders add total int": True,
     "insert into django_migrations values ('0002_fill_totals')": True,
     "update alembic_version set version_num = 'b'": True,

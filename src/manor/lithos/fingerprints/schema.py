@@ -7,11 +7,9 @@ from typing import Final
 
 # The tables in which frameworks record their migrations, by lower-case name. Some keep one row, so the content counts.
 MIGRATION_TABLES: Final = (
-    "migrat|alembic_version|schema_(history|version|revision)|databasechangelog|sequelizemeta|db_version|phinxlog"
-    "|aerich"
+    "(migrat(e|ions?)_*(history|versions?|log)?|alembic_version|schema_?(history|info|versions?|revisions?)"
+    "|databasechangelog|sequelize(meta|data)|db_version|versioninfo|phinxlog|aerich)$"
 )
-# These change in a run that migrates nothing.
-LOCK_TABLES: Final = "locks?$"
 READ_WITHIN_S: Final = 6.0
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.lithos.fingerprints.schema import LOCK_TABLES, MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
+from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, BLOCK_BYTES, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_script
@@ -32,7 +32,7 @@ class Output(NamedTuple):
 
 def schema_command(engine: str, starting_addresses: Collection[str]) -> list[str]:
     """Return the command that describes a server's schemas."""
-    arguments = (MIGRATION_TABLES, LOCK_TABLES, ",".join(sorted(starting_addresses)))
+    arguments = (MIGRATION_TABLES, ",".join(sorted(starting_addresses)))
     return ["/bin/sh", "-ec", shell_script(SCRIPTS[engine]), "sh", *arguments]
 
 

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from manor.lithos.fingerprints.schema import LOCK_TABLES, MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
+from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
 
 if TYPE_CHECKING:
     import sqlite3
@@ -44,7 +44,7 @@ def _describe(database: sqlite3.Connection) -> Iterator[object]:
     schema = database.execute(r"select type, name, sql from sqlite_master where name not like 'sqlite\_%' escape '\'")
     for kind, name, statement in schema.fetchall():
         yield statement
-        if kind == "table" and re.search(MIGRATION_TABLES, name.lower()) and not re.search(LOCK_TABLES, name.lower()):
+        if kind == "table" and re.search(MIGRATION_TABLES, name.lower()):
             quoted = name.replace('"', '""')
             yield from ((name, row) for row in database.execute(f'select * from "{quoted}"'))
 
