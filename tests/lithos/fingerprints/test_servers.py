@@ -95,6 +95,7 @@ def server(request, machine):
         image = Path(directory, "v1")
         make_image(image, {"config/db.yaml": text + "volumes: { /data: !Volume { name: data } }"})
         if engine == "mysql":
+            (image / "opt").mkdir()
             subprocess.run(["cp", "-al", f"{SERVERS}/mysql", image / "opt/mysql"], check=True)
         machine.write_master(**{"services-file": str(machine.root / "services.json")})
         machine.default_sandbox(network="bridged")
