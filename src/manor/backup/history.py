@@ -179,7 +179,7 @@ def avoid_rejected(
     newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint, cluster: str | None = None
 ) -> Choice:
     """Return `newest`, or the backup that the operator has preferred to it in `cluster`. Raises UnclearChoice."""
-    preferred = next((snapshot for snapshot in snapshots if snapshot.recorded_time == point.backup_ts), None)
+    preferred = next((snapshot for snapshot in snapshots if snapshot.point_time == point.backup_ts), None)
     if newest.generation >= point.generation or not _is_rejected(newest, preferred, point, cluster):
         return Choice(newest)
     rejection = f"{newest.volume} was set back to before {short_id(newest)} on {format_time(point.generation)}"

@@ -134,6 +134,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     def recorded_time(self) -> int:
         return self.dated or self.time
 
+    @property
+    def point_time(self) -> int:
+        """The time by which a restore point names it."""
+        return self.recorded_time if self.later_files is None else self.later_files.moment
+
     def is_misdated(self, now: int) -> bool:
         return abs(self.recorded_time - self.time) > CLOCK_TOLERANCE_MS or is_future(self.recorded_time, now)
 

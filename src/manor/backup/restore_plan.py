@@ -261,8 +261,8 @@ def chosen_backups(plan: RestorePlan, request: RestoreRequest, facts: ClusterFac
     for step in plan.steps:
         if step.snapshot is not None:
             point = facts.restore_point(step.volume, step.snapshot)
-            if is_picked or (point is not None and point.backup_ts == step.snapshot.recorded_time):
-                chosen[step.volume] = step.snapshot.recorded_time
+            if is_picked or (point is not None and point.backup_ts == step.snapshot.point_time):
+                chosen[step.volume] = step.snapshot.point_time
     return chosen
 
 
@@ -374,9 +374,19 @@ def _choose(
     at_point = moments.candidates(facts.continuous.of_volume(source), published.point.backup_ts)
     replays = [snapshot for snapshot in at_point if snapshot.replay is not None]
     traced = history.trace([*snapshots, *replays], facts.id, facts.pins.get(source), facts.now)
+    traced += _files_at(published.point.backup_ts, traced, choice.snapshot, facts)
     choice = history.avoid_rejected(choice.snapshot, traced, published.point, published.cluster)
     plan.warnings += choice.warnings
     return choice.snapshot
+
+
+def _files_at(moment: int, traced: Sequence[Snapshot], newest: Snapshot, facts: ClusterFacts) -> list[Snapshot]:
+    """Return the files as a restore to that moment has got them, if that was between two backups."""
+    own = [snapshot for snapshot in traced if snapshot.cluster == newest.cluster]
+    before = history.choose(own, facts.id, facts.pins.get(newest.volume), moment, facts.now).snapshot
+    if before is None:
+        return []
+    return [continuous_plan.with_later_files(before, _later_backups(before, own, moment, facts), moment)]
 
 
 def _compare_with_files(chosen: Snapshot, snapshots: Sequence[Snapshot]) -> list[str]:

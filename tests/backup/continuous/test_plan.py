@@ -139,6 +139,18 @@ def test_a_loss_just_after_going_back_returns_to_that_moment():
     assert reached(facts([], {DATA: went_back}, continuous=listing), scope="lost")[:2] == (12, True)
 
 
+@pytest.mark.parametrize("options", [{"scope": "lost"}, {"scope": "all", "at": 22 * HOUR}])
+def test_the_files_return_to_that_moment_too(options):
+    listing = joined(increments=[increment(6), increment(13), increment(20)])
+    cluster = facts([], {MEDIA: pin()}, continuous=listing)
+    request = RestoreRequest(name="shop", at=12 * HOUR)
+    assert chosen_backups(plan(cluster, at=request.at), request, cluster) == {MEDIA: 12 * HOUR}
+    went_back = replace(pin("dead", 21), restore_point=RestorePoint(backup_ts=12 * HOUR, generation=21 * HOUR))
+    [step] = plan(facts([], {MEDIA: went_back}, continuous=listing), **options).steps
+    later = step.snapshot.later_files
+    assert (step.snapshot.id, later.snapshot, later.moment) == ("a6", "a13", 12 * HOUR)
+
+
 def test_a_loss_just_after_undoing_a_restore_asks():
     point = RestorePoint(backup_ts=3 * HOUR, generation=5 * HOUR, is_replaced=True)
     undone = replace(pin("dead", 21), restore_point=point, fill=Fill(generation=21 * HOUR))
