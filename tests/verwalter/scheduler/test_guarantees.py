@@ -155,6 +155,11 @@ def test_a_pause_says_what_follows_a_failed_start(tmp_path, options, ending):
     assert promised(release, Topic.UPDATE).detail.endswith(ending)
 
 
+def test_a_database_in_a_host_directory_is_not_promised_another_node(tmp_path):
+    release = unbuilt_release(tmp_path, compose(*PROJECTS["stateless"])).metadata
+    assert promised(release, Topic.NODE_FAILURE, databases={"web": "/data"}).effect == Effect.DOWN
+
+
 def test_a_volume_that_is_only_read_does_not_prevent_a_rollback(tmp_path):
     release = unbuilt_release(tmp_path, compose(*PROJECTS["read-only"])).metadata
     assert promised(release, Topic.BAD_RELEASE).effect == Effect.ROLLED_BACK

@@ -253,6 +253,8 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return self._pinned_outcome
         if not group and service in self.role.hosts:
             return _Outcome(Effect.CONTINUES)
+        if self.role.state.databases.get(service, "").startswith("/") and self._count(service) == 1:
+            return _Outcome(Effect.DOWN, "its database is in a directory of that node, and starts nowhere without it")
         if len(nodes) >= NODES_TO_FAIL_OVER:
             outcome = _Outcome(Effect.MOVED, "replicated volumes follow" if group else "")
         elif self._count(service) > 1 and not group:
