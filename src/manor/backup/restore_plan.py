@@ -188,7 +188,10 @@ def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Cl
             return True
         return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
 
-    usable = filter(is_usable, moments.candidates(facts.continuous, request.at))
+    arrivals = {key: pin.arrivals for key, pin in facts.pins.items()}
+    found = moments.candidates(facts.continuous, request.at)
+    found += moments.before_departures(facts.continuous, request.at, arrivals)
+    usable = filter(is_usable, found)
     return replace(facts, snapshots=[*facts.snapshots, *usable])
 
 

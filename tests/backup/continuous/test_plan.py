@@ -15,7 +15,7 @@ from manor.config.errors import ManorError
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
 from manor.volume_operations.release_times import moment_before
-from manor.volumes.pin import Fill, RestorableSpan, RestorePoint
+from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
 
 MEDIA = "shop/media"
@@ -128,6 +128,18 @@ def test_the_stream_of_a_stale_copy_is_passed_over():
     assert hour == 20 and "from the stale copy on b is passed over; `--snapshot s-5.` uses it" in warning
     assert reached(cluster, scope="lost", snapshot="s-5.")[:2] == (30, True)
     assert reached(cluster, scope="lost", at=8 * HOUR)[:2] == (8, True)
+
+
+def test_that_stream_counts_until_its_volume_left():
+    old = pin("b")
+    new = replace(pin("dead", 10), arrivals=[Arrival(host="dead", generation=10 * HOUR)])
+    before = joined(streamed("r", 2, 4, old), streamed("s", 5, 30, old))
+    hour, _, _ = reached(facts([], {DATA: new}, continuous=before), scope="lost")
+    assert hour == pytest.approx(10, abs=0.001)
+    listing = joined(before, streamed("t", 13, 20, new))
+    hour, _, warnings = reached(facts([], {DATA: new}, continuous=listing), scope="lost", at=12 * HOUR)
+    assert hour == pytest.approx(10, abs=0.001) and "does not cover" in warnings[-1]
+    assert [(span.since / HOUR, span.until / HOUR) for span in moments.spans(listing)] == [(2, 4), (5, 10), (13, 20)]
 
 
 def test_a_loss_just_after_going_back_returns_to_that_moment():

@@ -6,14 +6,15 @@ the moment that it reaches. The rules on stale copies, clusters and generations 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 
 from msgspec.structs import replace
 
-from manor.backup.continuous.model import Base, Listing, Piece, unbroken_run
+from manor.backup.continuous.model import Base, Listing, Piece, Stream, unbroken_run
 from manor.backup.model import Replay, Snapshot
+from manor.volumes.pin import Arrival
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +47,33 @@ def candidates(listing: Listing, at: int | None) -> list[Snapshot]:
     return found
 
 
+def before_departures(
+    listing: Listing, at: int | None, arrivals: Mapping[str, Sequence[Arrival]]
+) -> Iterator[Snapshot]:
+    """Yield each stream that went on after its volume had left that node, as a backup of its last moment there.
+
+    Such a stream is stale as a whole, but not up to then. `arrivals` are by volume, of the cluster that has it now.
+    """
+    for pieces in listing.streams().values():
+        stream = pieces[0].stream
+        departure = _departure(listing, stream, arrivals.get(stream.volume, ()))
+        went_on = departure is not None and any(piece.until >= departure for piece in pieces)
+        if departure is not None and went_on and (at is None or departure <= at):
+            yield from candidates(Listing(pieces=pieces, bases=listing.bases), departure - 1)
+
+
+def _departure(listing: Listing, stream: Stream, arrivals: Sequence[Arrival] = ()) -> int | None:
+    """Return the first generation after a stream's own in which its volume was on another node."""
+    later = [(arrival.generation, arrival.host) for arrival in arrivals]
+    later += [
+        (snapshot.generation, snapshot.node)
+        for snapshot in (*listing.bases, *listing.increments)
+        if (snapshot.volume, snapshot.cluster) == (stream.volume, stream.cluster)
+    ]
+    generations = (generation for generation, node in later if generation > stream.generation and node != stream.node)
+    return min(generations, default=None)
+
+
 def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[tuple[Base, Snapshot, int]]:
     """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
     for base, snapshot in listing.bases_of(pieces):
@@ -61,8 +89,10 @@ def spans(listing: Listing) -> list[Span]:
         stream = pieces[0].stream
         ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
         beginnings: dict[int, int] = {}
+        departure = _departure(listing, stream)
         for base, _, until in _usable_bases(listing, pieces):
-            beginnings.setdefault(until, base.time)
+            end = departure if departure is not None and base.time < departure < until else until
+            beginnings.setdefault(end, base.time)
         found += [
             Span(
                 volume=stream.volume,
