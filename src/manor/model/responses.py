@@ -227,6 +227,7 @@ class Update(Struct, frozen=True, kw_only=True):
     overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
     unready: str | UnsetType = UNSET  # a daemon on a volume whose new instance is late
     kept_because: str | UnsetType = UNSET  # why that does not roll the update back
+    awaits_fix: bool | UnsetType = UNSET  # so a later version may replace it
 
 
 class FailedVersion(Struct, frozen=True, kw_only=True):

@@ -66,6 +66,7 @@ def update(tmp_path):
 SCHEMA = """
 create table orders (id integer primary key autoincrement);
 create table django_migrations (name text);
+create table sql_patches (name text);
 create table alembic_version (version_num text);
 create table knex_migrations_lock (is_locked int);
 create table migration_runs (id int);
@@ -76,6 +77,7 @@ MIGRATIONS = {
     "insert into orders values (null); insert into migration_runs values (1)": False,
     "alter table orders add total int": True,
     "insert into django_migrations values ('0002_fill_totals')": True,
+    "insert into sql_patches values ('002_cents.sql')": True,
     "update alembic_version set version_num = 'b'": True,
     "pragma user_version = 2": True,
 }

@@ -104,6 +104,33 @@ def test_otherwise_it_stays_and_the_command_names_the_rollback_before_a_request_
     assert ("web.v2" in images(shop.play), shop.role.update.overdue) == (True, "web")
 
 
+@pytest.mark.parametrize(
+    ("seen", "after_s", "is_replaced"),
+    [
+        (MIGRATED, 3, False),
+        (MIGRATED, 27, True),
+        (MIGRATED | {"work": "it is migrating"}, 27, False),
+        ({"file_doubt": "it holds another store"}, 27, False),
+        ({"file_doubt": "it holds another store"}, 130, True),
+    ],
+)
+def test_a_fix_replaces_a_release_that_is_kept_without_a_return_to_the_old_one(seen, after_s, is_replaced):
+    shop = Shop()
+    shop.reported["web.v2"] = UNHEALTHY
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= seen
+    shop.run(after_s)
+    assert bool(shop.role.update.awaits_fix) == is_replaced
+    fix = shop.play.runtime["shop"]["v3"] = copy.deepcopy(shop.play.runtime["shop"]["v2"])
+    fix["daemons"]["web"]["image"] = "web.v3"
+    assert answer_to(shop.play, role="shop", action="start_update", version="v3")["ok"] == is_replaced
+    if is_replaced:
+        assert not any("web.v1" in images(shop.play) for _ in shop.play.rounds(2))
+        assert (shop.state.version, shop.state.update, shop.state.previous) == ("v3", None, "v1")
+        assert "web.v3" in images(shop.play)
+
+
 @pytest.mark.parametrize(("seen", "process", "reason"), OBSTACLES)
 def test_otherwise_a_release_that_serves_errors_is_only_reported(seen, process, reason):
     shop = Shop(failing={"web.v2": 0.5})

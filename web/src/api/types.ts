@@ -409,6 +409,7 @@ export type Instance = {
   drained?: boolean
   open_ports?: ListeningPorts
   start_ms?: number
+  passed_first_check?: boolean
   crashed_after_ms?: number
   crash_loop?: boolean
   failed_starts?: number
@@ -929,6 +930,7 @@ export type Update = {
   overdue?: string
   unready?: string
   kept_because?: string
+  awaits_fix?: boolean
 }
 
 export type VariableSource = {

@@ -284,6 +284,8 @@ class _Project:
         if update is not None and update.to == self.version and update.overdue:
             reason = update.kept_because or "this image may have changed the data in its volume"
             remedy = f"first run `manor rollback -p {self.name}` to return to {role.version}"
+            if update.awaits_fix:
+                remedy = f"if {role.version} can still use the data, `manor rollback -p {self.name}` returns to it"
             return f"It is not rolled back, because {reason}; {remedy}."
         if update is not None and update.to == self.version:
             return f"It is not rolled back; `manor rollback -p {self.name} {role.version}` does that."
@@ -317,6 +319,8 @@ class _Obstacles(msgspec.Struct):
         if update is not None and update.kept_because and update.unready and not update.overdue:
             cause = f"{update.unready} is not ready, and is not being rolled back, because {update.kept_because}"
             remedy = f"Requests to it may soon fail. `manor rollback -p {name}` returns to {update.from_} now."
+            if update.awaits_fix:
+                remedy += " If that cannot use the data, deploy a fix instead."
             found[update.kept_because, update.unready] = Trouble(name, cause, [update.unready], remedy)
         for node, error in role.failed.items():
             found[Kind.RENDER_FAILED, None] = Trouble(name, f"{node}: {error}")

@@ -42,7 +42,7 @@ def other_update_over(project: str, version: str, source: str | None, snapshot: 
         return Failed(f"{failure}, because the project was removed meanwhile")
     if target != source and version_key(target) > version_key(version):
         return Failed(f"{failure}, because it would replace the newer {target}; deploy again if it should")
-    if role.update is None or role.update_target in (None, version):
+    if role.update is None or role.update_target in (None, version) or role.update.awaits_fix:
         return Done(role)
     remedy = f"see `manor status`, or revert it with `manor rollback -p {project}`"
     if role.update.paused or role.update.overdue:

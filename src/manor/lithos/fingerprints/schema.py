@@ -8,7 +8,8 @@ from typing import Final
 # The tables in which frameworks record their migrations, by lower-case name. Some keep one row, so the content counts.
 MIGRATION_TABLES: Final = (
     "(migrat(e|ions?)_*(history|versions?|log)?|alembic_version|schema_?(history|info|versions?|revisions?)"
-    "|databasechangelog|sequelize(meta|data)|db_version|versioninfo|phinxlog|aerich)$"
+    "|databasechangelog|sequelize(meta|data)|db_version|versioninfo|phinxlog|aerich|play_evolutions"
+    "|(sql|db|schema|applied)_?(patche|script|change|update|upgrade)s)$"
 )
 READ_WITHIN_S: Final = 6.0
 

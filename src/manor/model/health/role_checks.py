@@ -348,6 +348,7 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
     instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
     unready = [instance for instance in instances if instance.state != "ready"]
     reason = f", because {update.kept_because}" if update.kept_because else ""
+    way_out = f"{'deploy a fix, or ' if update.awaits_fix else ''}run `manor rollback -p {name}`"
     yield snapshot.problem(
         Kind.UPDATE_STUCK,
         "critical",
@@ -355,7 +356,7 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
         role=name,
         subject=daemon,
         instances=unready,
-        remedy=f"If its output shows an import or a data upgrade, wait. If not, run `manor rollback -p {name}`.",
+        remedy=f"If its output shows an import or a data upgrade, wait. If not, {way_out}.",
         command=logs_command(snapshot, name, daemon),
     )
 

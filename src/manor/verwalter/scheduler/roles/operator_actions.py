@@ -20,6 +20,7 @@ from manor.model.versions import version_key
 from manor.verwalter.scheduler.roles import backups, database_stores, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.data_checks import request_observation
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
+from manor.verwalter.scheduler.roles.unready_successors import awaits_fix
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 
 Action = Mapping[str, Any]
@@ -83,8 +84,11 @@ def _start_update(role: RoleRound, action: Action) -> str:
         slots.finish(role, state.update.target)  # the old side of a blue-green update has had its time
     if state.update is not None and state.update.backward and slots.is_lost(role):
         slots.finish(role, state.update.source)
-    if version not in (state.version, role.incoming_version) and _can_only_go_forward(role):
+    if version not in (state.version, role.incoming_version) and _can_only_go_forward(role, version):
+        has_come_up = not awaits_fix(role)
         _force_version(role, {"version": role.incoming_version})
+        if not has_come_up:  # so that no rollback leads to it
+            slots.reject(role, state.version, Failure(ts=role.now, reason=f"replaced by {version}", manual=True))
     if state.update is not None and slots.has_served(role):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
         if state.update.backward:
@@ -99,9 +103,11 @@ def _start_update(role: RoleRound, action: Action) -> str:
     return text
 
 
-def _can_only_go_forward(role: RoleRound) -> bool:
-    """Return whether an update has failed, and is paused because a rollback would take data away from a service."""
+def _can_only_go_forward(role: RoleRound, version: str) -> bool:
+    """Return whether an update has failed, and a rollback might harm the data or take it away from a service."""
     update = role.state.update
+    if role.incoming_version is not None and awaits_fix(role):
+        return version_key(version) > version_key(role.incoming_version)
     if update is None or update.paused_ts is None or update.reason is None or role.incoming_version is None:
         return False
     return rollback.volume_obstacle(role, role.state.version) is not None

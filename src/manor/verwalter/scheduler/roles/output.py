@@ -32,6 +32,7 @@ from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
+from manor.verwalter.scheduler.roles.unready_successors import awaits_fix
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 
@@ -278,6 +279,8 @@ def _update(role: RoleRound) -> dict[str, Any]:
         shown["holding"] = True
     if update.kept_because is not None and not update.backward:
         shown |= {"unready": update.unready, "kept_because": update.kept_because}
+    if awaits_fix(role):
+        shown["awaits_fix"] = True
     if (daemon := overdue_daemon(role)) is not None:
         shown["overdue"] = daemon
     return {**shown, "reason": update.reason} if update.reason else shown

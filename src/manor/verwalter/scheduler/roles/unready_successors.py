@@ -13,7 +13,7 @@ from manor.model.role_state import Update
 from manor.model.rules.pacing import stops_first, writable_volumes
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Safety
-from manor.model.rules.starts import final_failure, initializing_daemon, reported_instances
+from manor.model.rules.starts import final_failure, initializing_daemon, overdue_daemon, reported_instances
 from manor.model.versions import MAX_WAIT_S
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
 
@@ -60,6 +60,22 @@ def find_safe_rollback(role: RoleRound) -> str | None:
     update.awaits_data = assessment.safety is Safety.BUSY
     role.wake(role.now + FRESH_MS)
     return None
+
+
+def awaits_fix(role: RoleRound) -> bool:
+    """Return whether an update is stuck, and is kept for its data's sake. Then a later release may replace it.
+
+    A database may be upgrading its files for hours, and so may whatever is visibly at work.
+    """
+    state = role.state
+    update = state.update
+    if update is None or update.backward or update.kept_because is None or update.unready in state.databases:
+        return False
+    if update.awaits_data or (state.data_check is not None and state.data_check.latest.work):
+        return False
+    is_late = any(not late.excuse for late in _overdue(role, update))
+    is_migrated = assess_last(role, state.version).safety is Safety.MIGRATED
+    return (is_late and is_migrated) or overdue_daemon(role) is not None
 
 
 def _await_observation(role: RoleRound, update: Update) -> None:
