@@ -7,14 +7,14 @@ import pytest
 from manor.model.ingress.outcomes import OutcomeCounter
 
 
-def count(counter, requests, version="v1", now=0.0):
+def count(counter, requests, version="v1", now=0.0, in_maintenance=()):
     """`requests` are as `CLIENT URL STATUS`."""
     heads, texts = [], []
     for client, url, status in map(str.split, requests):
         path, _, query = url.partition("?")
         heads.append(f"shop/web {status} 0.001 {query * status.startswith('5')}".encode())
         texts.append(f'2027-01-01T00:00:00+00:00 {client} "GET http://shop.test{path}" {status} 5 0.001 "a b"'.encode())
-    found = counter.count(heads, texts, {"shop/web": version}, now)
+    found = counter.count(heads, texts, {"shop/web": version}, now, in_maintenance)
     return Counter({outcome: number for (_, outcome), number in found.items()})
 
 
@@ -54,6 +54,14 @@ def test_a_url_that_breaks_with_a_release_counts_every_time():
     assert count(counter, ["ann / 500"] * 9, "v2", 1.0) == Counter(error=9)
     count(counter, ["ann /cart 200"], "v2", 20.0)
     assert count(counter, ["ann /cart 500"] * 9, "v2", 21.0) == Counter(error=1, repeated=8)
+
+
+def test_so_does_one_that_breaks_behind_the_maintenance_page():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    for version, now in (("v1", 1.0), ("v2", 300.0), ("v2", 400.0)):
+        assert not count(counter, ["ann / 503"], version, now, {"shop/web"})
+    assert count(counter, ["ann / 500"] * 9, "v2", 401.0) == Counter(error=9)
 
 
 def test_nor_does_a_label_that_is_late_or_changes_again():

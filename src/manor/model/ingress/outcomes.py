@@ -10,7 +10,7 @@ Paths that have served nobody may always have been broken, so a client's request
 from __future__ import annotations
 
 import collections
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
@@ -38,11 +38,13 @@ class _Visit:
     failing_since: float | None = None
     failed_query: bytes = b""
     broke_with_release: bool = False  # stays until it succeeds again, whatever the versions do meanwhile
+    saw_maintenance: bool = False  # since its last success, which is no older for that
 
     def record_success(self, now: float) -> None:
         self.succeeded_at = now
         self.failing_since = None
         self.broke_with_release = False
+        self.saw_maintenance = False
 
     def record_failure(self, query: bytes, now: float) -> None:
         self.failed_query = query
@@ -81,7 +83,12 @@ class OutcomeCounter:
         self._services: dict[str, _Service] = {}
 
     def count(
-        self, heads: Sequence[bytes], texts: Sequence[bytes], versions: Mapping[str, str], now: float
+        self,
+        heads: Sequence[bytes],
+        texts: Sequence[bytes],
+        versions: Mapping[str, str],
+        now: float,
+        in_maintenance: Container[str] = (),
     ) -> collections.Counter[tuple[str, str]]:
         """Count a batch of log lines by service and outcome. A head is `ROLE/DAEMON STATUS SECONDS [QUERY]`."""
         counts = collections.Counter[tuple[str, str]]()
@@ -106,6 +113,9 @@ class OutcomeCounter:
             is_new_path = path not in self._served_paths and visit.failing_since is None
             if head in failed:
                 service, query = failed[head]
+                if service in in_maintenance:
+                    visit.saw_maintenance = True
+                    continue
                 if is_new_path:
                     outcome = _classify_walk(self._services[service], self._walk(head, visit.client), now)
                 else:
@@ -165,6 +175,7 @@ def _classify_failure(service: _Service, visit: _Visit, query: bytes, now: float
         service.other_cut_off_at = service.cut_off_at
     service.cut_off_client = visit.client
     service.cut_off_at = now
-    worked_until_change = service.arrived_at - _BEFORE_CHANGE_S <= visit.succeeded_at <= service.changed_at + _CHANGE_S
+    worked_lately = visit.saw_maintenance or service.arrived_at - _BEFORE_CHANGE_S <= visit.succeeded_at
+    worked_until_change = worked_lately and visit.succeeded_at <= service.changed_at + _CHANGE_S
     visit.broke_with_release |= worked_until_change and visit.failing_since >= service.arrived_at - _LABEL_LAG_S
     return "error" if visit.broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"

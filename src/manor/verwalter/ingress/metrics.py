@@ -73,7 +73,7 @@ def count_requests(
     while block := os.read(pipe, PIPE_BYTES):
         heads, texts, rest = _split_lines(rest + block)
         counts, batch = _group_lines(heads, texts)
-        by_outcome = outcome_counter.count(heads, texts, versions, time.monotonic())
+        by_outcome = outcome_counter.count(heads, texts, versions, time.monotonic(), in_maintenance)
         for service in {service for service, _ in by_outcome if service not in in_maintenance}:
             with contextlib.suppress(ValueError, OSError):
                 for outcome in OUTCOMES:  # all start together, because `increase` misses a series' first sample
