@@ -226,6 +226,7 @@ class Update(Struct, frozen=True, kw_only=True):
     holding: bool | UnsetType = UNSET  # it is at a `hold`, which the action `proceed` ends
     overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
     unready: str | UnsetType = UNSET  # a daemon on a volume whose new instance is late
+    unready_entry: str | UnsetType = UNSET  # that instance's lithos entry
     kept_because: str | UnsetType = UNSET  # why that does not roll the update back
     awaits_fix: bool | UnsetType = UNSET  # so a later version may replace it
 

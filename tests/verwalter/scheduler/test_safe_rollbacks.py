@@ -99,7 +99,7 @@ def test_otherwise_it_stays_and_the_command_names_the_rollback_before_a_request_
     events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
     [trouble] = [event for event in events if isinstance(event, Trouble)]
     assert trouble.cause.endswith(reason if seen is not None else "the nodes have yet to observe the data")
-    assert "`manor rollback -p shop`" in trouble.remedy
+    assert "`manor rollback -p shop`" in trouble.remedy and trouble.processes == ["web-b"]
     shop.run(100)
     assert ("web.v2" in images(shop.play), shop.role.update.overdue) == (True, "web")
 

@@ -929,6 +929,7 @@ export type Update = {
   holding?: boolean
   overdue?: string
   unready?: string
+  unready_entry?: string
   kept_because?: string
   awaits_fix?: boolean
 }

@@ -321,7 +321,8 @@ class _Obstacles(msgspec.Struct):
             remedy = f"Requests to it may soon fail. `manor rollback -p {name}` returns to {update.from_} now."
             if update.awaits_fix:
                 remedy += " If that cannot use the data, deploy a fix instead."
-            found[update.kept_because, update.unready] = Trouble(name, cause, [update.unready], remedy)
+            entry = update.unready_entry or update.unready
+            found[update.kept_because, update.unready] = Trouble(name, cause, [entry], remedy)
         for node, error in role.failed.items():
             found[Kind.RENDER_FAILED, None] = Trouble(name, f"{node}: {error}")
         for problem in problems:

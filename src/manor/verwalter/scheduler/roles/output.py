@@ -279,6 +279,8 @@ def _update(role: RoleRound) -> dict[str, Any]:
         shown["holding"] = True
     if update.kept_because is not None and not update.backward:
         shown |= {"unready": update.unready, "kept_because": update.kept_because}
+        if update.unready is not None:
+            shown["unready_entry"] = role.entry(update.unready, update.target)
     if awaits_fix(role):
         shown["awaits_fix"] = True
     if (daemon := overdue_daemon(role)) is not None:
