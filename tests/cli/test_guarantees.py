@@ -51,7 +51,8 @@ def test_they_are_printed_at_first_after_a_change_and_in_a_dry_run(shop):
     assert HEADING not in shop.deploy("v4", UPLOADS)
 
     page = describe_project("shop", shop.cluster.view(), (), {}, shop.release.metadata)
-    assert [guarantee.effect for guarantee in page.guarantees] == [Effect.PAUSE, Effect.REPORTED, Effect.DOWN]
+    effects = [guarantee.effect for guarantee in page.guarantees]
+    assert effects == [Effect.PAUSE, Effect.ROLLED_BACK_IF_SAFE, Effect.DOWN]
 
 
 def test_more_nodes_are_a_change_even_if_everything_stays_on_one(shop):

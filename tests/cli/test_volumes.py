@@ -162,7 +162,7 @@ def test_a_lock_is_given_up_for_a_server_that_cannot_save(tmp_path):
     def report(document):
         nodes.write_and_report(document)
         if not running(nodes.play):
-            spared = {"state": "stopping", "since": 0, "unsaved": ["data"]}
+            spared = {"state": "stopping", "image": "", "since": 0, "unsaved": ["data"]}
             document["nodes"]["n1"]["report"]["instances"]["site/web-a.0"] = spared
 
     edit_input(nodes.play, report)
@@ -434,7 +434,7 @@ def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, m
     def fail(*_, **__):
         raise ManorError("site/web keeps crashing")
 
-    stale = SimpleNamespace(name=KEY, copies={"n2": 1}, replicated=False, backups=[], off_site=None, users=["site/web"])
+    stale = VolumeInfo(name=KEY, copies=["n2"], users=["site/web"])
     nodes = Nodes(tmp_path)
     monkeypatch.setattr(nodes, "act", lambda *_, **__: "promoted")
     monkeypatch.setattr("manor.cli.data.volumes.find_volume", lambda *_: stale)

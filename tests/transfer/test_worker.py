@@ -236,7 +236,7 @@ def report_unsaved(cluster):
     def report(document):
         cluster.write_and_report(document)
         if not running(cluster.play):
-            spared = {"state": "stopping", "since": 0, "unsaved": ["data"]}
+            spared = {"state": "stopping", "image": "", "since": 0, "unsaved": ["data"]}
             document["nodes"]["n1"]["report"]["instances"]["site/web-a.0"] = spared
 
     edit_input(cluster.play, report)
