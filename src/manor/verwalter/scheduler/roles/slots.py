@@ -193,7 +193,10 @@ def _note_coming_up(role: RoleRound) -> None:
     """Record when the version was first ready. Only a failure of its own takes that back, not the loss of a node."""
     state = role.state
     ready = _ready_counts(role, any_age=True)
-    if state.came_up_ts is None and ready and all(ready):
+    # The wanted counts are not known before the round's placement.
+    counted = role.wanted.keys() | role.hosts.keys()
+    is_placed = bool(counted) and all(role.placed(daemon, state.slot) for daemon in counted if role.total(daemon))
+    if state.came_up_ts is None and is_placed and ready and all(ready):
         state.came_up_ts = role.now
     if state.came_up_ts is not None and _has_failed_since(role, state.came_up_ts):
         state.came_up_ts = None
