@@ -101,7 +101,7 @@ class _Week:
             if expired := retention.expired(
                 listing.of_volume(key), now=self.until, window_ms=_WINDOW_MS, keeps_last=True
             ):
-                self._node.restic().run(["forget", "--quiet", "--prune", *expired])
+                self._node.restic().run_unlocking(["forget", "--quiet", "--prune", *expired])
         return files_per_upload
 
     def measure(self, files_per_upload: int) -> _Figures:
