@@ -37,7 +37,7 @@ from manor.backup.continuous.model import Listing, Stream
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.spool import Spool
 from manor.backup.continuous.uploader import UPLOAD_EVERY_S, Uploader
-from manor.backup.model import Snapshot
+from manor.backup.model import BackupSnapshot
 from manor.backup.node import Node, now_ms
 from manor.backup.restic import Restic
 from tests.backup.places import node_at
@@ -145,7 +145,7 @@ class _Week:
         """Return the times of the increments that the retention keeps."""
         times = range(self.since, self.until, int(1000 * increments.EVERY_S))
         identity = {"volume": _UPLOADS, "node": "", "cluster": "", "method": "live"}
-        listing = Listing(increments=[Snapshot(id=str(at), time=at, sequence=at, **identity) for at in times])
+        listing = Listing(increments=[BackupSnapshot(id=str(at), time=at, sequence=at, **identity) for at in times])
         expired = retention.expired(listing, now=self.until, window_ms=_WINDOW_MS, keeps_last=True)
         return [at for at in times if str(at) not in expired]
 
@@ -206,7 +206,7 @@ class _Week:
             raise RuntimeError("the restore lacks rows or uploads")
 
 
-def _time_of(snapshot: Snapshot) -> int:
+def _time_of(snapshot: BackupSnapshot) -> int:
     return snapshot.time
 
 

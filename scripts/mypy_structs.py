@@ -10,8 +10,7 @@ _FUNCTIONS = ("dataclasses.replace", "dataclasses.asdict", "dataclasses.astuple"
 
 def _check(call: FunctionContext) -> Type:
     given = get_proper_type(call.arg_types[0][0])
-    is_struct = isinstance(given, Instance) and given.type.has_base("msgspec.Struct")
-    if is_struct and not given.type.has_base("manor.config.structs.DataStruct"):
+    if isinstance(given, Instance) and given.type.has_base("msgspec.Struct"):
         call.api.fail(f"{given.type.name} is no dataclass; use `msgspec.structs`", call.context)
     return call.default_return_type
 

@@ -3,8 +3,8 @@
 Four tools, each useful alone: vagga builds images, lithos supervises containers, cantal collects metrics, verwalter
 schedules. `docs/internals/architecture.md` describes the packages.
 
-This module installs the import hook that keeps deprecated paths and names working. It runs at every start of vagga,
-so it imports only what the interpreter has loaded already; the alias table is read when a lookup fails.
+This module installs the import hook through which `compatibility/` keeps released programs working. It runs at every
+start of vagga, so it imports only what the interpreter has loaded already.
 """
 
 from __future__ import annotations
@@ -25,16 +25,55 @@ if TYPE_CHECKING:
 
 VERSION = "1.0.0rc3"
 
+_PROGRAMS = (
+    "manor vagga cantal cantal-agent verwalter verwalter-render verwalter-ctl "
+    "lithos_tree lithos_check lithos_switch lithos_cmd lithos_ps lithos_clean"
+)
+
+
+def _is_own_program() -> bool:
+    """Return whether this process is one of manor's commands, or `python -m` with one of its modules."""
+    program = sys.argv[0] if sys.argv else ""
+    if program == "-m":
+        return sys.orig_argv[-len(sys.argv)].startswith("manor.")
+    return program.rpartition("/")[2] in _PROGRAMS.split()
+
+
+def admit_outside_code() -> None:
+    """Accept released calls from now on. One of manor's own programs calls this before it runs a user's Python code."""
+    if not _Loader.adapts:
+        loaded = [module for name, module in sys.modules.items() if name.startswith("manor.")]
+        _Loader.adapts = True
+        for module in loaded:
+            _adapt(module)
+
+
+def _adapt(module: ModuleType) -> None:
+    if not module.__name__.startswith("manor.compatibility"):
+        from manor.compatibility.adapters import adapt
+
+        adapt(module)
+
 
 class _Loader(SourceFileLoader):
-    """Gives each module a `__getattr__` (PEP 562) that resolves its deprecated names."""
+    """Gives each module a `__getattr__` (PEP 562) that resolves its deprecated names.
+
+    In an outside program, it also adapts the module to released calls.
+    """
+
+    adapts = not _is_own_program()
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        if self.adapts:
+            _adapt(module)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         def resolve(name: str) -> object:
             # `from package import module` first looks for an attribute, which must not load the alias table.
             if name.startswith("_") or _source_of(name, spec.submodule_search_locations):
                 raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
-            from manor._deprecation import resolve_name
+            from manor.compatibility.imports import resolve_name
 
             return resolve_name(spec.name, name)
 
@@ -62,7 +101,7 @@ class _Finder:
             return spec_from_file_location(name, source, loader=_Loader(name, source))
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.origin is None:  # no origin: a directory in which only __pycache__ is left
-            from manor._deprecation import find_moved_module
+            from manor.compatibility.imports import find_moved_module
 
             return find_moved_module(name) or spec
         if type(spec.loader) is SourceFileLoader:

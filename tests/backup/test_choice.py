@@ -6,14 +6,16 @@ from datetime import datetime
 import pytest
 
 from manor.backup.daemon import RETRY_AFTER_MS, is_due
-from manor.backup.model import RECOVERY_WITHIN_MS, Snapshot, choose_snapshot
+from manor.backup.model import RECOVERY_WITHIN_MS, BackupSnapshot, choose_snapshot
 from manor.cli.data.backup_restore import parse_time
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus
 
 
 def snapshot(cluster, time, **fields):
     since = 100 if cluster == "new" else 0
-    return Snapshot(id="", time=time, volume="a/b", node="n", cluster=cluster, method="live", since=since, **fields)
+    return BackupSnapshot(
+        id="", time=time, volume="a/b", node="n", cluster=cluster, method="live", since=since, **fields
+    )
 
 
 def chosen(snapshots, at=1000, now=1000):

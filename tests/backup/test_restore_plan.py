@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup.history import UnclearChoice, expired
-from manor.backup.model import RECOVERY_WITHIN_MS, STORED, PublishedPoint, Snapshot
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, BackupSnapshot, PublishedPoint
 from manor.backup.protocol import Response
 from manor.backup.restore_plan import (
     ClusterFacts,
@@ -41,7 +41,7 @@ def pin(host="a", hour=1, id="first"):
 def taken(hour, of=None, **fields):
     of = of or pin()
     known = {"volume": DATA, "cluster": "own", "method": "paused", "volume_id": of.id, "generation": of.generation}
-    return Snapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields)
+    return BackupSnapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields)
 
 
 def facts(snapshots, pins, now=50 * HOUR, **more):

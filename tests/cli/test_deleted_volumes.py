@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli.deprecated.volume_transfer import Transfer
 from manor.cli.nodes import removal as node_removal
+from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.responses import Leader, Status

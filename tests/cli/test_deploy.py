@@ -22,11 +22,11 @@ from manor.cli.projects import deploy
 from manor.client.conditions.rollout_status import Progress, summarize
 from manor.client.connection import Connection
 from manor.client.push import read_release
+from manor.compatibility.retired.deployment import start_rollbacks
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.deployment.assemble import build_images
 from manor.deployment.change import preload_steps
-from manor.deployment.deprecated import start_rollbacks
 from manor.deployment.execute import follow, last_lines, updates, upload
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan import release_diff

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from manor.cli.services import ps
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.config.errors import ManorError
 from manor.deployment.execute import scaling
 from manor.deployment.runs.dependencies import Dependency, plan_dependencies, start_dependencies
@@ -25,8 +25,8 @@ def service(state, name="web", **fields):
 
 def show(monkeypatch, view):
     """Let every snapshot have this view, or what this function returns."""
-    monkeypatch.setattr(Snapshot, "view", property(lambda _: view()))
-    monkeypatch.setattr(Snapshot, "require_leader", lambda _: None)
+    monkeypatch.setattr(ClusterSnapshot, "view", property(lambda _: view()))
+    monkeypatch.setattr(ClusterSnapshot, "require_leader", lambda _: None)
 
 
 def view_of(services):

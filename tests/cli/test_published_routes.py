@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.compatibility.retired.deployment.rollout import describe_ports, site_urls
 from manor.deployment.assemble.route_check import check_routes
-from manor.deployment.deprecated.rollout import describe_ports, site_urls
 from manor.deployment.release import DeployFailed
 from manor.model.responses import CertificateInfo
 from tests.compose.unbuilt_release import release_with

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.client.conditions.rollout import Observation, Rollout, Row, Trouble
-from manor.deployment.deprecated import describe_differences
+from manor.compatibility.retired.deployment import describe_differences
 from manor.deployment.execute.last_lines import process_log_lines, without_repeated_runs
 from manor.model.output_page import OutputLine, OutputPage
 from manor.model.responses import InstanceInfo, Problem, RoleInfo

@@ -7,7 +7,7 @@ import pytest
 
 from manor.cli.nodes import start, status
 from manor.model.health.node_checks import _liveness
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Status
 from manor.volume_operations.evidence import ClusterKnowledge, Contact, Evidence, _without_leader
 from manor.volume_operations.start_plan import plan_start
@@ -56,7 +56,7 @@ class Booted(Cluster):
 
     def is_offered(self):
         nodes = {self.node: msgspec.convert({"state": "unmanaged"}, NodeInfo)}
-        snapshot = Snapshot(
+        snapshot = HealthSnapshot(
             now=1, status=Status(), nodes=nodes, from_leader=True, schedule=self.play.schedule, roles={}
         )
         (problem,) = _liveness(snapshot)
@@ -143,7 +143,7 @@ def test_without_a_leader_status_withdraws_an_override_that_would_start_nothing(
     monkeypatch.setattr(start, "gather_evidence", lambda *_: evidence)
     monkeypatch.setattr(start, "ask_cluster", lambda *_: ClusterKnowledge(pins=pins))
     cluster = SimpleNamespace(file=SimpleNamespace(hosts=[SimpleNamespace(name=booted.node)]), remote=str)
-    snapshot = Snapshot(now=1, status=Status(), nodes={}, from_leader=False, schedule={}, roles={})
+    snapshot = HealthSnapshot(now=1, status=Status(), nodes={}, from_leader=False, schedule={}, roles={})
     offer = ("manor", "node", "start-services")
     problem = snapshot.problem(Kind.AWAITING_SCHEDULE, "critical", "", remedy="", command=offer, nodes=[booted.node])
     assert status._without_refused_override(cluster, problem).command == command

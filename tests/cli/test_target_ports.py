@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from manor.client.conditions import service_routing
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Waiting
-from manor.deployment.deprecated import wait_until_ready
+from manor.compatibility.retired.deployment import wait_until_ready
 from manor.deployment.execute import served_routes
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
@@ -118,7 +118,9 @@ def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready():
 
     applied = service_routing.RoutingApplied(["shop/web"])
     looks = [(schedule(5, ready=0), 5), (schedule(6, ready=1), 5), (schedule(7, ready=1), 6)]
-    outcomes = [applied(Snapshot.of({"/v1/schedule": seen, "/v1/nodes?brief=1": nodes(own)})) for seen, own in looks]
+    outcomes = [
+        applied(ClusterSnapshot.of({"/v1/schedule": seen, "/v1/nodes?brief=1": nodes(own)})) for seen, own in looks
+    ]
     assert outcomes == [Waiting("the routes to shop/web"), Waiting("the new routes", ["b"]), Done([])]
 
 

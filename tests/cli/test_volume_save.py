@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli.deprecated.volume_transfer import Transfer
+from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.execute import replicated_volumes
 from manor.model.reports import NodeReport

@@ -16,8 +16,8 @@ import pytest
 
 from manor.backup.volume_mount import mount_privately
 from manor.cli.data.volumes import Volumes
-from manor.cli.deprecated.volume_transfer import Transfer
 from manor.cli.nodes import removal
+from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.demo.wait import wait_until

@@ -12,7 +12,7 @@ from manor.client.conditions.ingress import (
     maintenance_applied,
     routes_withdrawn,
 )
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done
 from tests.cli.test_served_routes import ROUTES
 
@@ -28,7 +28,7 @@ def snapshot(state, waited_s=0.0):
     nodes = {"a": {"report": {"id": "a", "hostname": "a", "at": 0}}, "b": {"state": state}}
     schedule = {"data": {"network": {"ingress": ROUTES}}}
     responses = {"/v1/nodes?brief=1": nodes, "/v1/schedule": schedule, "/v1/certificates": []}
-    return Snapshot.of(responses, waited_s=waited_s)
+    return ClusterSnapshot.of(responses, waited_s=waited_s)
 
 
 @pytest.mark.parametrize("condition", CHANGES)

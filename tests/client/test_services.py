@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from manor.client.conditions.services import project_stopped, restarted
 from manor.client.conditions.target_ports import TargetsOpen
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Failed, Unknown
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
@@ -124,7 +124,9 @@ def test_a_restart_that_never_ends_has_a_deadline(cluster):
 
 def test_a_restart_is_not_over_because_its_project_is_missing_or_removed():
     def outcome(roles):
-        return restarted("shop", "web", Snapshot.of({"/v1/roles": roles, "/v1/status": {"leader": {"hostname": "a"}}}))
+        return restarted(
+            "shop", "web", ClusterSnapshot.of({"/v1/roles": roles, "/v1/status": {"leader": {"hostname": "a"}}})
+        )
 
     with pytest.raises(Unknown, match="no longer lists `shop`"):
         outcome({})
@@ -163,7 +165,7 @@ def test_a_removed_project_does_not_wait_for_another_in_its_sandbox():
 
     def outcome(*running):
         responses = {"/v1/schedule": {"data": shared}, "/v1/nodes": {"a": nodes(*running)["a"]}}
-        return project_stopped("removed", Snapshot.of(responses))
+        return project_stopped("removed", ClusterSnapshot.of(responses))
 
     assert outcome("shop/web-a.0") == Done(None)
     assert str(outcome("shop/web-a.0", "shop/old-a.0")) == "removed to stop on a"

@@ -269,7 +269,7 @@ class TroubledCluster(VirtualClock):
             view = ClusterView(schedule, nodes())
             status = Status(hostname=LEADER, leader=Leader(hostname=LEADER))
             seen = {"nodes": view.nodes, "schedule": schedule, "roles": roles(), "instances": view.instances}
-            return find_problems(health.Snapshot(now=self.play.now, status=status, from_leader=True, **seen))
+            return find_problems(health.HealthSnapshot(now=self.play.now, status=status, from_leader=True, **seen))
 
         no_leader = {"kind": "no_leader", "severity": "critical", "since": 0, "message": "no leader", "remedy": "wait"}
         offers = dict.fromkeys(NODES, NodeOffer(reported=True, labels={"work": "true"}, capacity={}))

@@ -117,7 +117,7 @@ def add_backups(cluster):
             cluster.note_change(request)
         fields = {"time": cluster.play.now, "volume": VOLUME, "node": WORKER, "cluster": "c", "method": "files"}
         ids = () if request.operation == "list-stored" else cluster.backups
-        return protocol.Response(id="c", snapshots=[backups.Snapshot(id=id, **fields) for id in ids])
+        return protocol.Response(id="c", snapshots=[backups.BackupSnapshot(id=id, **fields) for id in ids])
 
     cluster.scripts["backup"] = on_node
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from manor._aliases import NAMES
+from tests.compatibility.tables import TABLES
 
 RELEASED = Path(__file__).with_name("released_names.txt")
 
@@ -24,7 +24,7 @@ def test_every_released_name_can_be_imported():
 
 
 def test_every_alias_warns_and_is_not_shadowed():
-    for alias in NAMES:
+    for alias in (alias for table in TABLES for alias in table.names):
         module, name = alias.split(":")
         with pytest.warns(DeprecationWarning, match=f"{name} is deprecated"):
             getattr(import_module(f"manor.{module}"), name)

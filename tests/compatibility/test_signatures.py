@@ -12,7 +12,7 @@ from unittest import mock
 import msgspec
 import pytest
 
-from manor.config.structs import DataStruct
+from manor.compose.parser.loader import Selection
 from manor.packaging.sources import SHARE
 from tests.system.releases import FIFTH, FIRST, FOURTH, LAST, SECOND, THIRD, require
 
@@ -41,6 +41,10 @@ def signature_of(current):
 def call_problem(current, ordered, required, keywords=(), unnamed=0):
     """Why `current` would misread a released call. Callers could not name the first `unnamed` arguments."""
     signature = signature_of(current)
+    renames = getattr(current.__init__ if inspect.isclass(current) else current, "renamed_keywords", {})
+    ordered, required, keywords = (
+        [renames.get(name, name) for name in names] for names in (ordered, required, keywords)
+    )
     try:
         signature.bind(
             *(name for name in ordered if name in required), **{name: name for name in keywords if name in required}
@@ -133,10 +137,7 @@ def test_a_changed_signature_is_noticed(current, problem):
 
 
 def test_a_struct_that_was_a_dataclass_works_as_one():
-    class Point(DataStruct, frozen=True, kw_only=True):
-        x: int
-        y: int = 2
-
-    assert dataclasses.replace(Point(x=1), y=3) == Point(x=1, y=3)
-    assert dataclasses.asdict(Point(x=1)) == {"x": 1, "y": 2}
-    assert msgspec.json.decode(msgspec.json.encode(Point(x=1)), type=Point) == Point(x=1)
+    selection = Selection(profiles=("a",))
+    assert isinstance(selection, msgspec.Struct)
+    assert dataclasses.replace(selection, profiles=("b",)) == Selection(profiles=("b",))
+    assert dataclasses.asdict(selection)["profiles"] == ("a",)

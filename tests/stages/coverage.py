@@ -17,6 +17,7 @@ PACKAGES = {
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
     "cli": f"{_DEPLOYMENTS} {_NODES} backup portable",
+    "compatibility": _UPGRADES,
     "compose": f"{_DEPLOYMENTS} system/test_upgrade_compose.py vagga/dockerfiles/test_compose_access.py",
     "container": f"{_CONTAINERS} machines vagga",
     "delivery": f"{_DEPLOYMENTS} {_UPGRADES} system/test_layered_images.py",

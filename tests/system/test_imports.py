@@ -15,7 +15,7 @@ UNNEEDED = {
     "manor.cli.projects.deploy": "asyncio manor.client.push manor.deployment.execute.follow "
     "manor.vagga.image_store.store manor.deployment.plan.planner "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
-    "manor._aliases manor.lithos.process_config manor.model.health.problems manor.provision.record "
+    "manor.compatibility manor.lithos.process_config manor.model.health.problems manor.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
     "manor.lithos.network.name_server": "msgspec",
     "manor.verwalter.ingress.runner": "asyncio prometheus_client ssl yaml",

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from manor.backup.model import CLOCK_TOLERANCE_MS, STORED, Snapshot, is_future
+from manor.backup.model import CLOCK_TOLERANCE_MS, STORED, BackupSnapshot, is_future
 
 
-def correct_times(snapshots: Sequence[Snapshot], now: int | None) -> list[Snapshot]:
+def correct_times(snapshots: Sequence[BackupSnapshot], now: int | None) -> list[BackupSnapshot]:
     """Return the backups of one volume name in the same order, with corrected times. `now` may be unknown."""
-    generations: dict[tuple[str, str, int, bool], list[Snapshot]] = defaultdict(list)
+    generations: dict[tuple[str, str, int, bool], list[BackupSnapshot]] = defaultdict(list)
     for snapshot in snapshots:
         if snapshot.method != STORED and snapshot.replay is None:
             generation = snapshot.cluster, snapshot.volume_id, snapshot.generation, snapshot.is_continuous

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from manor.backup import dumps, isolated
-from manor.backup.model import Restored, Snapshot, Target, has_passed
+from manor.backup.model import BackupSnapshot, Restored, Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.config.errors import ManorError
 from manor.kernel.file_systems import sync_file_system
@@ -31,7 +31,7 @@ def _directory(target: Target) -> Path:
     return Volume(target.path).hidden(".incoming") / "deferred"
 
 
-def keep(target: Target, snapshot: Snapshot, fetched: Path) -> None:
+def keep(target: Target, snapshot: BackupSnapshot, fetched: Path) -> None:
     """Take over the directory of a downloaded snapshot. Needs the volume's lock."""
     (fetched / "snapshot.json").write_bytes(msgspec.json.encode(snapshot))
     discard(target)
@@ -83,7 +83,7 @@ def load_if_deployed(node: Node, key: str) -> None:
 def _stage(target: Target) -> None:
     kept = _directory(target)
     try:
-        snapshot = msgspec.json.decode((kept / "snapshot.json").read_bytes(), type=Snapshot)
+        snapshot = msgspec.json.decode((kept / "snapshot.json").read_bytes(), type=BackupSnapshot)
     except (FileNotFoundError, msgspec.MsgspecError) as error:
         raise ManorError("this node no longer has the dump; repeat `manor backup restore`") from error
     with Volume(target.path).staging(TRANSFER) as data:

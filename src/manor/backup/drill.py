@@ -23,7 +23,7 @@ from manor.backup.continuous.repository import list_continuous
 from manor.backup.damage import check_repository, recording
 from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
-from manor.backup.model import Snapshot, Target, has_passed, is_future
+from manor.backup.model import BackupSnapshot, Target, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.redis_stores import find_stores, require_read
 from manor.backup.restore import fetch
@@ -135,7 +135,7 @@ def remove_leftovers(node: Node, key: str) -> None:
             _clean_up(node.target(key), directory)
 
 
-def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory: Path) -> str:
+def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, directory: Path) -> str:
     """Return what was proved. Raises ManorError, OSError."""
     needed = Volume(target.path).size() + FREE_BYTES_MIN
     if shutil.disk_usage(directory).free < needed:
@@ -163,7 +163,7 @@ def _restore_and_start(node: Node, target: Target, snapshot: Snapshot, directory
     return "; ".join(results)
 
 
-def _start_service(target: Target, snapshot: Snapshot, scratch: Path, log: Path) -> list[str]:
+def _start_service(target: Target, snapshot: BackupSnapshot, scratch: Path, log: Path) -> list[str]:
     if (service := isolated.standalone_service(target)) is None:
         return ["no service can run on it alone"]
     name = service.name.process

@@ -19,7 +19,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.backup.dating import correct_times
-from manor.backup.model import RECOVERY_WITHIN_MS, STORED, Snapshot, choose_snapshot, is_future, rival_clusters
+from manor.backup.model import RECOVERY_WITHIN_MS, STORED, BackupSnapshot, choose_snapshot, is_future, rival_clusters
 from manor.config.errors import ManorError
 from manor.volumes.pin import RestorePoint, VolumePin
 
@@ -33,7 +33,7 @@ class UnclearChoice(ManorError):
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    snapshot: Snapshot | None
+    snapshot: BackupSnapshot | None
     warnings: Sequence[str] = ()
 
 
@@ -41,15 +41,17 @@ def format_time(ms: int) -> str:
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def short_id(snapshot: Snapshot) -> str:
+def short_id(snapshot: BackupSnapshot) -> str:
     return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
 
 
-def _age_order(snapshot: Snapshot) -> tuple[int, int, int]:
+def _age_order(snapshot: BackupSnapshot) -> tuple[int, int, int]:
     return snapshot.generation, snapshot.time, snapshot.sequence
 
 
-def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, now: int | None = None) -> list[Snapshot]:
+def trace(
+    snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None, now: int | None = None
+) -> list[BackupSnapshot]:
     """Correct wrong times, mark the stale ones, and fill in the generation where it was not recorded.
 
     `pin` is that of `cluster`.
@@ -72,7 +74,9 @@ def trace(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, no
     ]
 
 
-def _trace(snapshot: Snapshot, owners: Mapping[int, str], began: Mapping[int, int], pin: VolumePin | None) -> Snapshot:
+def _trace(
+    snapshot: BackupSnapshot, owners: Mapping[int, str], began: Mapping[int, int], pin: VolumePin | None
+) -> BackupSnapshot:
     in_force = max(
         (generation for generation in owners if began.get(generation, generation) <= snapshot.time), default=0
     )
@@ -87,7 +91,9 @@ def _trace(snapshot: Snapshot, owners: Mapping[int, str], began: Mapping[int, in
     return replace(snapshot, generation=in_force)
 
 
-def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int) -> Choice:
+def choose(
+    snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int
+) -> Choice:
     """Return the backup to restore: the newest, or the newest up to `at`. Raises UnclearChoice."""
     traced = [snapshot for snapshot in trace(snapshots, cluster, pin, now) if not snapshot.spare]
     valid = [snapshot for snapshot in traced if not snapshot.stale]
@@ -117,12 +123,12 @@ def choose(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, a
     return Choice(chosen, warnings)
 
 
-def _describe_date(snapshot: Snapshot) -> str:
+def _describe_date(snapshot: BackupSnapshot) -> str:
     date = f"{short_id(snapshot)} of {snapshot.volume} is dated {format_time(snapshot.recorded_time)}"
     return f"{date}, so the clock of {snapshot.node} was wrong, or that of this computer is"
 
 
-def _describe_undated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+def _describe_undated(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
     """Return a warning if the backup after the chosen one may be from before the requested time too."""
     later = (other for other in snapshots if other.cluster == chosen.cluster and _age_order(other) > _age_order(chosen))
     following = min(later, key=_age_order, default=None)
@@ -131,7 +137,7 @@ def _describe_undated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
     return [f"{_describe_date(following)}; it is the next backup, and `--snapshot {short_id(following)}` uses it"]
 
 
-def _describe_set_back(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+def _describe_set_back(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
     """Return a warning if the chosen backup is dated before something that preceded it, which may have been right."""
     series = chosen.cluster, chosen.generation, chosen.is_continuous
     own = (other for other in snapshots if (other.cluster, other.generation, other.is_continuous) == series)
@@ -145,7 +151,7 @@ def _describe_set_back(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int
     ]
 
 
-def _refuse_unordered(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:
+def _refuse_unordered(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> None:
     """Raise UnclearChoice if only a date in the future makes the chosen backup the newest."""
     if not is_future(chosen.time, now):
         return
@@ -160,7 +166,7 @@ def _refuse_unordered(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
         )
 
 
-def _describe_previous_cluster(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> list[str]:
+def _describe_previous_cluster(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
     """Return a warning that names another cluster's recent last backup.
 
     Times cannot tell whether this cluster has got it: it may have been uploading during a rehearsal's restore.
@@ -176,7 +182,7 @@ def _describe_previous_cluster(snapshots: Sequence[Snapshot], chosen: Snapshot, 
 
 
 def avoid_rejected(
-    newest: Snapshot, snapshots: Sequence[Snapshot], point: RestorePoint, cluster: str | None = None
+    newest: BackupSnapshot, snapshots: Sequence[BackupSnapshot], point: RestorePoint, cluster: str | None = None
 ) -> Choice:
     """Return `newest`, or the backup that the operator has preferred to it in `cluster`. Raises UnclearChoice."""
     preferred = next((snapshot for snapshot in snapshots if snapshot.point_time == point.backup_ts), None)
@@ -189,7 +195,9 @@ def avoid_rejected(
     return Choice(preferred, [f"{rejection}, so that backup is passed over; `--snapshot {short_id(newest)}` uses it"])
 
 
-def _is_rejected(newest: Snapshot, preferred: Snapshot | None, point: RestorePoint, cluster: str | None) -> bool:
+def _is_rejected(
+    newest: BackupSnapshot, preferred: BackupSnapshot | None, point: RestorePoint, cluster: str | None
+) -> bool:
     """Return whether a backup of an earlier generation was taken between the preferred one and its restore.
 
     Only between clusters does that depend on clocks.
@@ -199,7 +207,7 @@ def _is_rejected(newest: Snapshot, preferred: Snapshot | None, point: RestorePoi
     return point.backup_ts < newest.time < point.generation
 
 
-def _describe_passed_over(snapshot: Snapshot, cluster: str) -> str:
+def _describe_passed_over(snapshot: BackupSnapshot, cluster: str) -> str:
     if snapshot.stale:
         origin, flag = f"the stale copy on {snapshot.node}", f"--snapshot {short_id(snapshot)}"
     elif snapshot.cluster == cluster:
@@ -209,7 +217,7 @@ def _describe_passed_over(snapshot: Snapshot, cluster: str) -> str:
     return f"a newer backup of {snapshot.volume} from {origin} is passed over; `{flag}` uses it"
 
 
-def _choose_cluster(snapshots: Sequence[Snapshot], cluster: str, until: int, now: int) -> str | None:
+def _choose_cluster(snapshots: Sequence[BackupSnapshot], cluster: str, until: int, now: int) -> str | None:
     off_site = [snapshot for snapshot in snapshots if snapshot.method != STORED]
     if all(snapshot.cluster == cluster for snapshot in off_site):
         return cluster
@@ -224,7 +232,7 @@ def _choose_cluster(snapshots: Sequence[Snapshot], cluster: str, until: int, now
     return chosen.cluster
 
 
-def _clusters_being_left(snapshots: Sequence[Snapshot], cluster: str, now: int) -> set[str]:
+def _clusters_being_left(snapshots: Sequence[BackupSnapshot], cluster: str, now: int) -> set[str]:
     """Return the clusters that went on backing up after a young one got the volume, as in a migration."""
     own = [snapshot for snapshot in snapshots if snapshot.cluster == cluster]
     since = min((snapshot.since for snapshot in own), default=0)
@@ -235,7 +243,7 @@ def _clusters_being_left(snapshots: Sequence[Snapshot], cluster: str, now: int) 
     return {snapshot.cluster for snapshot in later if snapshot.since < since or not snapshot.restored}
 
 
-def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int) -> None:
+def _refuse_recreated(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> None:
     """Raise UnclearChoice if the chosen backup is of a volume that recently began empty, as after `down -v`."""
     present = [snapshot for snapshot in snapshots if snapshot.volume_id == chosen.volume_id]
     earlier = [snapshot for snapshot in snapshots if snapshot.volume_id != chosen.volume_id]
@@ -250,7 +258,7 @@ def _refuse_recreated(snapshots: Sequence[Snapshot], chosen: Snapshot, now: int)
         )
 
 
-def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> list[Snapshot]:
+def _own(snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None) -> list[BackupSnapshot]:
     """Return the backups of the volume as a node knows it, newest first."""
     own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
     if pin is None or not pin.id:  # if an older leader has dropped an id, what came before that id is another volume
@@ -261,13 +269,15 @@ def _own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> 
     return sorted(own, key=_age_order, reverse=True)
 
 
-def newest_own(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None) -> Snapshot | None:
+def newest_own(snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None) -> BackupSnapshot | None:
     """Return the backup for a drill."""
     own = _own(snapshots, cluster, pin)
     return next((snapshot for snapshot in own if not snapshot.stale and not snapshot.spare), None)
 
 
-def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, keep: Mapping[str, int]) -> set[str]:
+def expired(
+    snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None, keep: Mapping[str, int]
+) -> set[str]:
     """Return the ids of the backups that the policy does not keep."""
     own = _own(snapshots, cluster, pin)
     valid = [snapshot for snapshot in own if not snapshot.stale and not snapshot.spare]
@@ -279,10 +289,10 @@ def expired(snapshots: Sequence[Snapshot], cluster: str, pin: VolumePin | None, 
 
 
 def expired_in_sets(
-    snapshots: Sequence[Snapshot], key: str, cluster: str, pins: Mapping[str, VolumePin], keep: Mapping[str, int]
+    snapshots: Sequence[BackupSnapshot], key: str, cluster: str, pins: Mapping[str, VolumePin], keep: Mapping[str, int]
 ) -> set[str]:
     """Return the ids of a volume's expired backups, except those whose set another volume of the project keeps."""
-    by_volume: dict[str, list[Snapshot]] = {key: []}
+    by_volume: dict[str, list[BackupSnapshot]] = {key: []}
     for snapshot in snapshots:
         is_sibling = snapshot.volume in pins and snapshot.volume.partition("/")[0] == key.partition("/")[0]
         if snapshot.volume == key or is_sibling:
@@ -297,7 +307,7 @@ def expired_in_sets(
     return unwanted[key] - {snapshot.id for snapshot in by_volume[key] if snapshot.set_id in kept_sets}
 
 
-def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -> set[str]:
+def _kept_by_policy(newest_first: Sequence[BackupSnapshot], keep: Mapping[str, int]) -> set[str]:
     """Return the ids that the policy keeps.
 
     As in restic, `daily=7` is the last backup of each of the last seven days that have one.
@@ -312,11 +322,11 @@ def _kept_by_policy(newest_first: Sequence[Snapshot], keep: Mapping[str, int]) -
     return kept
 
 
-def _period(snapshot: Snapshot, pattern: str) -> str:
+def _period(snapshot: BackupSnapshot, pattern: str) -> str:
     return datetime.fromtimestamp(snapshot.recorded_time // 1000, UTC).strftime(pattern)
 
 
-def _ends_of_generations(newest_first: Sequence[Snapshot]) -> set[str]:
+def _ends_of_generations(newest_first: Sequence[BackupSnapshot]) -> set[str]:
     """Return the last backup before each recent restore or promotion, which may turn out to be a mistake.
 
     The backups of two days must agree that it is no longer recent, because a clock may have jumped.

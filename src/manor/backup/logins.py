@@ -16,7 +16,7 @@ from typing import Final
 
 from manor.backup import inside, isolated
 from manor.backup.databases import MYSQL, POSTGRES, Server, shell
-from manor.backup.model import Snapshot, Target
+from manor.backup.model import BackupSnapshot, Target
 from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
@@ -61,7 +61,7 @@ def deployed_logins(target: Target, key: str) -> DeployedLogins:
     )
 
 
-def may_differ(snapshot: Snapshot, deployed: DeployedLogins, *, is_own: bool) -> bool:
+def may_differ(snapshot: BackupSnapshot, deployed: DeployedLogins, *, is_own: bool) -> bool:
     """Return whether a backup's database may reject the deployed passwords. `is_own`: it is of this very volume."""
     if not deployed.digest:
         return False

@@ -94,7 +94,7 @@ class RefusedLogins(msgspec.Struct, frozen=True, kw_only=True):
     is_postgres: bool = False
 
 
-class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """One backup of one volume. Times are ms since 1970."""
 
     id: str
@@ -212,7 +212,7 @@ class Capture:
     stream: Callable[[IO[bytes]], None] | None = None
     excludes: Sequence[str] = ()  # relative to the volume
     source: Path | None = None  # a copy of the whole volume, to store in its place
-    spare: bool = False  # see Snapshot
+    spare: bool = False  # see BackupSnapshot
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,11 +232,11 @@ class Restored:
     method: str
     service: str
     time: int = 0  # of the backup, in ms
-    has_tables: bool | None = None  # see Snapshot
+    has_tables: bool | None = None  # see BackupSnapshot
     recovery: Recovery | None = None
 
 
-def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: int) -> Snapshot | None:
+def choose_snapshot(snapshots: Sequence[BackupSnapshot], cluster: str, at: int, now: int) -> BackupSnapshot | None:
     """Return the snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
 
     After a cluster is lost, a deployment to its successor creates empty volumes. Their backups do not count until the
@@ -256,7 +256,7 @@ def choose_snapshot(snapshots: Sequence[Snapshot], cluster: str, at: int, now: i
     return max(candidates, key=lambda snapshot: snapshot.time, default=None)
 
 
-def rival_clusters(snapshots: Sequence[Snapshot], chosen: Snapshot, cluster: str) -> set[str]:
+def rival_clusters(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, cluster: str) -> set[str]:
     """Return the further clusters that backed up a volume near the time of `chosen`, if that is another cluster's.
 
     Nothing tells the lost cluster from a rehearsal of its recovery, a failed attempt or a staging cluster.

@@ -9,13 +9,15 @@ from collections.abc import Collection, Sequence
 
 from msgspec.structs import replace
 
-from manor.backup.model import STORED, Snapshot
+from manor.backup.model import STORED, BackupSnapshot
 from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
 from manor.volumes.path_volumes import volume_names
 
 
-def find_renames(snapshots: Sequence[Snapshot], mounts: Sequence[MountRecord], used: Collection[str]) -> dict[str, str]:
+def find_renames(
+    snapshots: Sequence[BackupSnapshot], mounts: Sequence[MountRecord], used: Collection[str]
+) -> dict[str, str]:
     """Return the present name for each directory's other one. `used` has the volumes that exist or are mounted."""
     oldest_first = sorted(snapshots, key=lambda snapshot: snapshot.time)
     records = [*(snapshot.mount for snapshot in oldest_first if snapshot.mount), *mounts]
@@ -33,7 +35,7 @@ def find_renames(snapshots: Sequence[Snapshot], mounts: Sequence[MountRecord], u
     return renames
 
 
-def rename_snapshots(snapshots: Sequence[Snapshot], old_key: str, new_key: str) -> list[Snapshot]:
+def rename_snapshots(snapshots: Sequence[BackupSnapshot], old_key: str, new_key: str) -> list[BackupSnapshot]:
     """Count the backups of one volume as those of another, except from a cluster that had both at once."""
     last_backups: dict[str, int] = {}
     first_seen: dict[str, int] = {}
@@ -48,7 +50,7 @@ def rename_snapshots(snapshots: Sequence[Snapshot], old_key: str, new_key: str) 
         if snapshot.since <= last_backups[snapshot.cluster] and snapshot.time >= first_seen[snapshot.cluster]
     }
 
-    def rename(snapshot: Snapshot) -> Snapshot:
+    def rename(snapshot: BackupSnapshot) -> BackupSnapshot:
         if snapshot.volume != old_key or snapshot.method == STORED or snapshot.cluster in had_both:
             return snapshot
         mount = snapshot.mount and replace(snapshot.mount, volume=new_key.partition("/")[2])
@@ -57,7 +59,7 @@ def rename_snapshots(snapshots: Sequence[Snapshot], old_key: str, new_key: str) 
     return [rename(snapshot) for snapshot in snapshots]
 
 
-def require_same_layout(snapshot: Snapshot, project: str, mounts: Sequence[MountRecord]) -> None:
+def require_same_layout(snapshot: BackupSnapshot, project: str, mounts: Sequence[MountRecord]) -> None:
     """Raise ManorError if the deployed project would look for a backup's files in another volume."""
     name = snapshot.volume.partition("/")[2]
     parts = {} if snapshot.mount is None else snapshot.mount.parts

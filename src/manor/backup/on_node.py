@@ -12,7 +12,7 @@ from manor.backup import content_check, drill, dumps, login_trial, methods, rest
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
-from manor.backup.model import OFF_SITE, STORED, BackupFailed, DumpDeferred, Snapshot, failure_of
+from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.backup.restic import BACKUP_TAG, Restic, backups_among
@@ -104,7 +104,7 @@ def _check_used(node: Node, key: str) -> str:
     return "it was detached before that could be checked; see `manor storage status`"
 
 
-def _remove(node: Node, snapshot: Snapshot) -> None:
+def _remove(node: Node, snapshot: BackupSnapshot) -> None:
     if snapshot.method == STORED:
         stored.remove(node, snapshot)
     else:

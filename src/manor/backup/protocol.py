@@ -8,7 +8,7 @@ import msgspec
 
 from manor.backup.config import Repository
 from manor.backup.continuous.model import Listing
-from manor.backup.model import OFF_SITE, LoginTrial, PublishedPoint, RefusedLogins, Snapshot, StagedNotes
+from manor.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
@@ -35,7 +35,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""  # of `catch-up`: a project
     set_id: str = ""  # of `back-up`
-    snapshot: Snapshot | None = None
+    snapshot: BackupSnapshot | None = None
     transfer: str = ""
     may_defer: bool = False  # of `stage`: a dump may wait for its service to be deployed
     trial: LoginTrial | None = None
@@ -48,7 +48,7 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     is_continuous: bool = False  # after `check`: the node can take continuous backups
     deferred: bool = False  # after `stage`
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
-    snapshots: list[Snapshot] = []
+    snapshots: list[BackupSnapshot] = []
     restore_points: list[PublishedPoint] = []  # after `list`
     continuous: Listing = msgspec.field(default_factory=Listing)  # likewise
     place: str = OFF_SITE  # likewise: where the repository is

@@ -23,7 +23,7 @@ import msgspec
 
 from manor.backup import history
 from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
-from manor.backup.model import BackupFailed, Snapshot
+from manor.backup.model import BackupFailed, BackupSnapshot
 from manor.delivery.project_section import MountRecord
 from manor.kernel.process import set_parent_death_signal
 from manor.model.backup_status import FailureCause
@@ -165,7 +165,7 @@ def literal_pattern(path: str) -> str:
     return re.sub(r"[\\*?\[]", r"\\\g<0>", path)
 
 
-def tags_of(snapshot: Snapshot, kind: str = BACKUP_TAG) -> list[str]:
+def tags_of(snapshot: BackupSnapshot, kind: str = BACKUP_TAG) -> list[str]:
     uid, gid, mode = snapshot.owner
     tags = [*volume_tags(snapshot.volume, kind), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
@@ -191,11 +191,11 @@ def volume_tags(key: str, kind: str = BACKUP_TAG) -> list[str]:
     return [kind, f"project={project}", f"volume={name}"]
 
 
-def snapshot_of(listed: Listed) -> Snapshot:
+def snapshot_of(listed: Listed) -> BackupSnapshot:
     """Return the snapshot that these tags describe. Raises KeyError or ValueError if manor did not make it."""
     tags = listed.tag_values()
     uid, gid, mode = tags["owner"].split(":")
-    return Snapshot(
+    return BackupSnapshot(
         id=listed.id,
         time=int(listed.time.timestamp() * 1000),
         volume=f"{tags['project']}/{tags['volume']}",
@@ -221,7 +221,7 @@ def snapshot_of(listed: Listed) -> Snapshot:
     )
 
 
-def backups_among(snapshots: Sequence[Listed]) -> list[Snapshot]:
+def backups_among(snapshots: Sequence[Listed]) -> list[BackupSnapshot]:
     found = []
     for listed in snapshots:
         if BACKUP_TAG in (listed.tags or ()):
@@ -252,7 +252,7 @@ class Restic:
         output = self.run(["snapshots", "--json", "--no-lock", *(f"--tag={tags}" for tags in alternatives)])
         return msgspec.json.decode(output, type=list[Listed] | None) or []
 
-    def snapshots(self, key: str | None = None) -> list[Snapshot]:
+    def snapshots(self, key: str | None = None) -> list[BackupSnapshot]:
         """Return the scheduled and manual backups of one volume, or of all, by their recorded times."""
         return backups_among(self.tagged(",".join(volume_tags(key)) if key else BACKUP_TAG))
 

@@ -15,7 +15,7 @@ from manor.backup.content_check import check_staged
 from manor.backup.continuous.later_files import add_later_files
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.drill_lock import end_drills, without_drill
-from manor.backup.model import STORED, DumpDeferred, Restored, Snapshot, StagedNotes, Target
+from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.backup.node import Node
 from manor.backup.pending_swap import SWAP_WITHIN_S as SWAP_WITHIN_S
 from manor.backup.pending_swap import is_being_replaced as is_being_replaced
@@ -30,7 +30,7 @@ from manor.volumes.space import Space, available_bytes
 _NOTES_FILE: Final = "notes.json"  # beside the staged content
 
 
-def fetch(node: Node, snapshot: Snapshot, scratch: Path) -> Restored:
+def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     """Replace the directory `scratch` with a snapshot. Without a lock, this works on a full repository too."""
     remove_tree(scratch)
     scratch.mkdir(mode=0o700)
@@ -62,7 +62,7 @@ def _move_copies(copies: Path, data: Path) -> None:
             os.close(parent)
 
 
-def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
+def measure(node: Node, snapshot: BackupSnapshot | None, key: str) -> Space:
     """Return what `stage` needs, and what the volume `key` has available. Either may be left out.
 
     Drills give way if they take space that is needed.
@@ -76,7 +76,7 @@ def measure(node: Node, snapshot: Snapshot | None, key: str) -> Space:
     return Space(needed=needed, available=volume.available())
 
 
-def _needed_bytes(node: Node, snapshot: Snapshot) -> int:
+def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
     if snapshot.method == STORED:
         size = loaded = stored.unpacked_size(node, snapshot)
     else:
@@ -87,7 +87,7 @@ def _needed_bytes(node: Node, snapshot: Snapshot) -> int:
     return size + loaded if snapshot.is_dump else size
 
 
-def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Path) -> bool:
+def _loads_on_disk(node: Node, snapshot: BackupSnapshot, target: Target, directory: Path) -> bool:
     """Return whether to load a dump on the node's disk, and copy the result.
 
     A replicated volume flushes each write, so a database would take many times as long to start and load there.
@@ -99,7 +99,7 @@ def _loads_on_disk(node: Node, snapshot: Snapshot, target: Target, directory: Pa
     return most <= available_bytes(disk.free, disk.total)
 
 
-def _prepare_database(node: Node, target: Target, snapshot: Snapshot, restored: Restored) -> StagedNotes:
+def _prepare_database(node: Node, target: Target, snapshot: BackupSnapshot, restored: Restored) -> StagedNotes:
     config = node.config() if node.config_file.exists() else None
     deployed = logins.deployed_logins(target, config.repository.key if config else "")
     is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
@@ -120,7 +120,7 @@ def read_notes(target: Target) -> StagedNotes:
         return StagedNotes()
 
 
-def stage(node: Node, snapshot: Snapshot, key: str, transfer: str, *, may_defer: bool = False) -> None:
+def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_defer: bool = False) -> None:
     """Prepare a snapshot as the next content of the volume `key`, which stays in use. Raises ManorError, OSError.
 
     With `may_defer`, the dump of a new volume whose service is not deployed is kept for later: see DumpDeferred.

@@ -12,7 +12,7 @@ from manor.backup.continuous import moments
 from manor.backup.continuous import plan as continuous_plan
 from manor.backup.continuous.model import Listing
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
-from manor.backup.model import OFF_SITE, STORED, PublishedPoint, Snapshot, is_future
+from manor.backup.model import OFF_SITE, STORED, BackupSnapshot, PublishedPoint, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.client.tables import span_ms
 from manor.config.errors import ManorError
@@ -51,7 +51,7 @@ class RestoreRequest:
 class ClusterFacts:
     id: str
     now: int
-    snapshots: Sequence[Snapshot]  # off-site and stored
+    snapshots: Sequence[BackupSnapshot]  # off-site and stored
     pins: Mapping[str, VolumePin]
     inventory: Inventory
     excluded: Collection[str] = ()
@@ -67,12 +67,12 @@ class ClusterFacts:
         default_factory=dict
     )  # lost volume -> nodes its services rule out
 
-    def restore_point(self, key: str, snapshot: Snapshot) -> RestorePoint | None:
+    def restore_point(self, key: str, snapshot: BackupSnapshot) -> RestorePoint | None:
         """Return the latest restore point of a volume, in this cluster or the one that took `snapshot`."""
         published = self.published_point(key, snapshot)
         return None if published is None else published.point
 
-    def published_point(self, key: str, snapshot: Snapshot) -> PublishedPoint | None:
+    def published_point(self, key: str, snapshot: BackupSnapshot) -> PublishedPoint | None:
         """Return that restore point with its cluster."""
         points = [
             published
@@ -103,7 +103,7 @@ class ClusterFacts:
 class RestoreStep:
     volume: str
     node: str
-    snapshot: Snapshot | None  # None: it starts empty
+    snapshot: BackupSnapshot | None  # None: it starts empty
     replaces: _Condition
 
 
@@ -136,7 +136,7 @@ def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
             f"{format_time(request.at)} is in the future, so this restores the latest state, with any mistake in it;"
             " a time without an offset is in this computer's time zone"
         )
-    chosen: dict[str, Snapshot | None] = {}
+    chosen: dict[str, BackupSnapshot | None] = {}
     for source in _in_scope(sorted(sources), request, facts, plan):
         own = [snapshot for snapshot in snapshots if snapshot.volume == source]
         snapshot = _choose(source, own, request, facts, plan)
@@ -183,7 +183,7 @@ def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Cl
     is_anything_lost = any(facts.condition(key) == "lost" for key in facts.pins if is_selected(key, request.name))
     backed_up = {snapshot.volume for snapshot in facts.snapshots}
 
-    def is_usable(snapshot: Snapshot) -> bool:
+    def is_usable(snapshot: BackupSnapshot) -> bool:
         if is_picked or is_anything_lost or (is_copy and snapshot.volume not in backed_up):
             return True
         return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
@@ -196,8 +196,8 @@ def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Cl
 
 
 def _complete(
-    chosen: Mapping[str, Snapshot | None], snapshots: Sequence[Snapshot], at: int, facts: ClusterFacts
-) -> dict[str, Snapshot]:
+    chosen: Mapping[str, BackupSnapshot | None], snapshots: Sequence[BackupSnapshot], at: int, facts: ClusterFacts
+) -> dict[str, BackupSnapshot]:
     """Give the volumes of files what the databases' rows name at the requested time, from their later backups."""
     found = {key: snapshot for key, snapshot in chosen.items() if snapshot is not None}
     later = {key: _later_backups(snapshot, snapshots, at, facts) for key, snapshot in found.items()}
@@ -205,7 +205,9 @@ def _complete(
     return sets.complete_sets(completed, {key: later[key] for key in found if completed[key].later_files is None})
 
 
-def _later_backups(chosen: Snapshot, snapshots: Sequence[Snapshot], at: int, facts: ClusterFacts) -> list[Snapshot]:
+def _later_backups(
+    chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot], at: int, facts: ClusterFacts
+) -> list[BackupSnapshot]:
     own = [other for other in snapshots if (other.volume, other.cluster) == (chosen.volume, chosen.cluster)]
     traced = history.trace(own, facts.id, facts.pins.get(chosen.volume), facts.now)
     later = [other for other in traced if other.time > at and other.volume_id == chosen.volume_id]
@@ -214,7 +216,7 @@ def _later_backups(chosen: Snapshot, snapshots: Sequence[Snapshot], at: int, fac
 
 
 def _compare_volumes(
-    chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot], request: RestoreRequest, facts: ClusterFacts
+    chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts
 ) -> list[str]:
     """Return a warning for each way in which the chosen backups do not belong to one moment."""
     wanted = None if request.at is None else min(request.at, facts.now)
@@ -228,7 +230,7 @@ def _compare_volumes(
     return warnings if mix is None else [*warnings, mix]
 
 
-def _is_unchanged_since(snapshot: Snapshot, facts: ClusterFacts) -> bool:
+def _is_unchanged_since(snapshot: BackupSnapshot, facts: ClusterFacts) -> bool:
     """Return whether a volume's node has just found it as in this backup."""
     if snapshot.volume not in facts.current or snapshot.generation != facts.pins[snapshot.volume].generation:
         return False
@@ -284,7 +286,7 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
     return releases
 
 
-def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str | None:
+def _split_run(chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot]) -> str | None:
     """Return a warning if the chosen backups are from different runs.
 
     Volumes are backed up one after the other, so a time can fall between two backups that belong together.
@@ -300,7 +302,7 @@ def _split_run(chosen: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> str
     return None
 
 
-def _matching_snapshots(request: RestoreRequest, facts: ClusterFacts) -> list[Snapshot]:
+def _matching_snapshots(request: RestoreRequest, facts: ClusterFacts) -> list[BackupSnapshot]:
     snapshots = [snapshot for snapshot in facts.snapshots if is_selected(snapshot.volume, request.name)]
     if request.from_cluster is not None:
         wanted = facts.id if request.from_cluster == THIS_CLUSTER else request.from_cluster
@@ -352,8 +354,8 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
 
 
 def _choose(
-    source: str, snapshots: list[Snapshot], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
-) -> Snapshot | None:
+    source: str, snapshots: list[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
+) -> BackupSnapshot | None:
     if request.snapshot is not None:
         return snapshots[0]
     key = request.target_of(source)
@@ -383,7 +385,9 @@ def _choose(
     return choice.snapshot
 
 
-def _files_at(moment: int, traced: Sequence[Snapshot], newest: Snapshot, facts: ClusterFacts) -> list[Snapshot]:
+def _files_at(
+    moment: int, traced: Sequence[BackupSnapshot], newest: BackupSnapshot, facts: ClusterFacts
+) -> list[BackupSnapshot]:
     """Return the files as a restore to that moment has got them, if that was between two backups."""
     own = [snapshot for snapshot in traced if snapshot.cluster == newest.cluster]
     before = history.choose(own, facts.id, facts.pins.get(newest.volume), moment, facts.now).snapshot
@@ -392,13 +396,13 @@ def _files_at(moment: int, traced: Sequence[Snapshot], newest: Snapshot, facts: 
     return [continuous_plan.with_later_files(before, _later_backups(before, own, moment, facts), moment)]
 
 
-def _compare_with_files(chosen: Snapshot, snapshots: Sequence[Snapshot]) -> list[str]:
+def _compare_with_files(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> list[str]:
     """Return a warning that names the files' backup, if a dump was chosen and may lack something.
 
     Raises UnclearChoice if it certainly does: the last off-site backup has found more than a database.
     """
 
-    def order(snapshot: Snapshot) -> tuple[int, int]:
+    def order(snapshot: BackupSnapshot) -> tuple[int, int]:
         return snapshot.time, snapshot.sequence
 
     earlier = [other for other in snapshots if other.cluster == chosen.cluster and order(other) <= order(chosen)]
@@ -440,7 +444,7 @@ def _starts_empty(
     return False
 
 
-def _place(chosen: Mapping[str, Snapshot | None], request: RestoreRequest, facts: ClusterFacts) -> dict[str, str]:
+def _place(chosen: Mapping[str, BackupSnapshot | None], request: RestoreRequest, facts: ClusterFacts) -> dict[str, str]:
     """Return the node for each volume.
 
     A live volume stays on its node. The others join those that they shared a node with, or else the project's others.

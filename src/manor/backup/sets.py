@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.backup.history import format_time
-from manor.backup.model import Snapshot, excluded_volumes
+from manor.backup.model import BackupSnapshot, excluded_volumes
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import role_parts
 from manor.volumes.pin import read_pins
@@ -36,7 +36,9 @@ def database_volumes(schedule: Mapping[str, Any]) -> set[str]:
     return {key for key in found - excluded_volumes(schedule) if key in pins and pins[key].exists}
 
 
-def complete_sets(chosen: Mapping[str, Snapshot], later: Mapping[str, Sequence[Snapshot]]) -> dict[str, Snapshot]:
+def complete_sets(
+    chosen: Mapping[str, BackupSnapshot], later: Mapping[str, Sequence[BackupSnapshot]]
+) -> dict[str, BackupSnapshot]:
     """Return the backups to restore, if the requested time fell inside a set.
 
     Args:
@@ -52,7 +54,7 @@ def complete_sets(chosen: Mapping[str, Snapshot], later: Mapping[str, Sequence[S
     return completed
 
 
-def describe_mix(chosen: Sequence[Snapshot]) -> str | None:
+def describe_mix(chosen: Sequence[BackupSnapshot]) -> str | None:
     """Return a warning if scheduled or manual backups of different sets are restored together."""
     members = [snapshot for snapshot in chosen if not snapshot.is_continuous and snapshot.later_files is None]
     if len({snapshot.set_id for snapshot in members}) < 2:

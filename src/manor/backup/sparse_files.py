@@ -20,7 +20,7 @@ from typing import IO, Final
 import msgspec
 
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.model import BackupFailed, Snapshot
+from manor.backup.model import BackupFailed, BackupSnapshot
 from manor.backup.restic import Restic, literal_pattern
 from manor.kernel.holes import BLOCK_BYTES, write_sparse
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
@@ -77,7 +77,7 @@ class Download:
     streamed: tuple[_Listed, ...] = ()
 
 
-def plan_download(restic: Restic, snapshot: Snapshot) -> Download:
+def plan_download(restic: Restic, snapshot: BackupSnapshot) -> Download:
     """Compare the length of a snapshot's files with the space that they took. Raises BackupFailed."""
     length = restic.restored_size(snapshot.id)
     if snapshot.is_dump:
@@ -89,7 +89,7 @@ def plan_download(restic: Restic, snapshot: Snapshot) -> Download:
     return _plan_streaming(restic, snapshot, length)
 
 
-def download(restic: Restic, snapshot: Snapshot, target: Path) -> None:
+def download(restic: Restic, snapshot: BackupSnapshot, target: Path) -> None:
     """Restore a snapshot into an empty directory. Raises BackupFailed, OSError."""
     plan = Download(needed_bytes=0, may_have_holes=False) if snapshot.is_dump else plan_download(restic, snapshot)
     excludes = [f"--exclude={literal_pattern(file.path)}" for file in plan.streamed]
@@ -104,7 +104,7 @@ def download(restic: Restic, snapshot: Snapshot, target: Path) -> None:
                 _dig_holes(name, directory)
 
 
-def _plan_streaming(restic: Restic, snapshot: Snapshot, length: int) -> Download:
+def _plan_streaming(restic: Restic, snapshot: BackupSnapshot, length: int) -> Download:
     streamed = []
     other_bytes = 0
 
@@ -129,7 +129,7 @@ def _is_plain(path: str) -> bool:
 class _Streamer:
     """Adds files to a restored snapshot, with the metadata that restic would have given them."""
 
-    def __init__(self, restic: Restic, snapshot: Snapshot, target: Path) -> None:
+    def __init__(self, restic: Restic, snapshot: BackupSnapshot, target: Path) -> None:
         self._restic = restic
         self._snapshot = snapshot
         self._target = target

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,7 +13,7 @@ from manor.backup import databases, inside, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous.wal_files import read_control
 from manor.backup.databases import MYSQL, POSTGRES, Server, shell
-from manor.backup.model import BackupFailed, Recovery, Restored, Snapshot, StagedNotes, Target
+from manor.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
 from manor.config.errors import ManorError
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
@@ -31,7 +30,7 @@ class _Database:
     server: Server
 
 
-def prepare_database(target: Target, snapshot: Snapshot, restored: Restored, *, sets_logins: bool) -> StagedNotes:
+def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restored, *, sets_logins: bool) -> StagedNotes:
     """Replay a restored base, and set the logins if `sets_logins`. Return what the user must be told.
 
     Without a deployed service, the WAL is replayed at its first start. Raises BackupFailed if a replay fails, OSError.
@@ -81,7 +80,7 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
     with contextlib.ExitStack() as stack:
         if former_user is not None:
             stack.enter_context(logins.without_authentication(database.volume, database.directory, database.server))
-        unchecked = dataclasses.replace(service, container=config)
+        unchecked = replace(service, container=config)
         failure = isolated.try_service(database.target, unchecked, database.volume.parent, log, use)
     if failure is None:
         return notes

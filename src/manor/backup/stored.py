@@ -10,7 +10,7 @@ import zlib
 from datetime import UTC, datetime
 from pathlib import Path
 
-from manor.backup.model import STORED, Restored, Snapshot, Target
+from manor.backup.model import STORED, BackupSnapshot, Restored, Target
 from manor.backup.node import Node
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
@@ -19,14 +19,14 @@ from manor.verwalter.backup_files import read_volume_id
 from manor.volumes.disk.volume import unpack
 
 
-def list_stored(node: Node) -> list[Snapshot]:
+def list_stored(node: Node) -> list[BackupSnapshot]:
     found = []
     for file in sorted(node.stored.glob("*/*/[0-9]*")):
         with contextlib.suppress(ValueError, FileNotFoundError):  # not a backup, or just expired
             time = datetime.strptime(file.name.partition(".")[0], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
             volume, ms = str(file.parent.relative_to(node.stored)), int(time.timestamp() * 1000)
             found.append(
-                Snapshot(
+                BackupSnapshot(
                     id=file.name,
                     time=ms,
                     volume=volume,
@@ -40,7 +40,7 @@ def list_stored(node: Node) -> list[Snapshot]:
     return found
 
 
-def remove(node: Node, snapshot: Snapshot) -> None:
+def remove(node: Node, snapshot: BackupSnapshot) -> None:
     """Delete a stored backup. The directory belongs to verwalter's user, so root follows no link in it."""
     directory = open_beneath_no_symlinks(node.stored, snapshot.volume, os.O_PATH)
     try:
@@ -49,7 +49,7 @@ def remove(node: Node, snapshot: Snapshot) -> None:
         os.close(directory)
 
 
-def unpacked_size(node: Node, snapshot: Snapshot) -> int:
+def unpacked_size(node: Node, snapshot: BackupSnapshot) -> int:
     """Return a stored file's unpacked size. gzip's own length field has only 32 bits, so this reads all of it."""
     with open(open_beneath_no_symlinks(node.stored, f"{snapshot.volume}/{snapshot.id}"), "rb") as file:
         if not file.peek(2).startswith(b"\x1f\x8b"):
@@ -60,7 +60,7 @@ def unpacked_size(node: Node, snapshot: Snapshot) -> int:
             raise ManorError(f"{snapshot.id} is damaged: {error}") from error
 
 
-def fetch(node: Node, snapshot: Snapshot, target: Target, scratch: Path) -> Restored:
+def fetch(node: Node, snapshot: BackupSnapshot, target: Target, scratch: Path) -> Restored:
     """Unpack a stored backup into `scratch`. The file of another node must have been uploaded, and is deleted."""
     remove_tree(scratch)
     scratch.mkdir(mode=0o700)

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from manor.backup import damage, history, logins, methods, paused_copy
 from manor.backup.drill_lock import end_drills
 from manor.backup.dump_coverage import has_tables
-from manor.backup.model import BackupFailed, Capture, Snapshot, Target, failure_of
+from manor.backup.model import BackupFailed, BackupSnapshot, Capture, Target, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.restic import BACKUP_TAG, Restic, literal_pattern, tags_of
 from manor.backup.volume_mount import mount_privately
@@ -33,7 +33,7 @@ from manor.volumes.pin import read_pins
 from manor.volumes.presence import require_current
 
 
-def back_up(node: Node, key: str, set_id: str = "") -> Snapshot:
+def back_up(node: Node, key: str, set_id: str = "") -> BackupSnapshot:
     """Take a snapshot, and record the result in the node's status. Raises ManorError, OSError."""
     node.config()  # an attempt before `enable` must not become a problem after it
     with node.locked(key) as directory:
@@ -78,7 +78,7 @@ def _work_directory(node: Node, key: str, directory: Path, *, wait: bool) -> Ite
         remove_tree(work)
 
 
-def describe(node: Node, target: Target) -> Snapshot:
+def describe(node: Node, target: Target) -> BackupSnapshot:
     """Return what any snapshot of a volume records about it. Raises ManorError, OSError."""
     key = f"{target.sandbox}/{target.name}"
     status = node.status(key)
@@ -91,7 +91,7 @@ def describe(node: Node, target: Target) -> Snapshot:
         raise BackupFailed("other", f"the volume has no directory on its node; {remedy}")
     top = target.path.stat()
     deployed = logins.deployed_logins(target, config.repository.key)
-    return Snapshot(
+    return BackupSnapshot(
         id="",
         time=0,
         volume=key,
@@ -111,7 +111,7 @@ def describe(node: Node, target: Target) -> Snapshot:
     )
 
 
-def _take(node: Node, key: str, work: Path, set_id: str) -> Snapshot:
+def _take(node: Node, key: str, work: Path, set_id: str) -> BackupSnapshot:
     """Store each of the volume's captures, and return the snapshot that a restore uses."""
     target = node.target(key)
     restic = node.restic()
@@ -152,7 +152,7 @@ def _forget_spare(restic: Restic, snapshot_id: str) -> None:
 def store(
     node: Node,
     target: Target,
-    snapshot: Snapshot,
+    snapshot: BackupSnapshot,
     capture: Capture,
     work: Path,
     *,

@@ -16,7 +16,6 @@ from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
-from manor.config.structs import DataStruct
 from manor.deployment.manifest import FILE as FILE
 from manor.deployment.manifest import ProjectRole as ProjectRole
 from manor.model.schedule import entries
@@ -86,7 +85,7 @@ def wanted_roles(project: Project, names: list[str]) -> Mapping[str, ProjectRole
     return {name: role for name, role in project.roles.items() if not names or name in names}
 
 
-class ProjectSelection(DataStruct, frozen=True, kw_only=True, dict=True):
+class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The options that select a project, applied to the working directory and the environment."""
 
     chosen_name: str | None = None

@@ -15,10 +15,11 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from msgspec import Struct
+
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
-from manor.config.structs import DataStruct
 from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -110,7 +111,7 @@ class Context:
         self._parser.error(text)
 
 
-class Command(DataStruct, frozen=True):
+class Command(Struct, frozen=True):
     """A command of `manor`, or a subcommand of one. Call it with the arguments to get its exit status."""
 
     name: str
@@ -197,9 +198,9 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
         return command(context) or 0
     except NotFound:
         if "agent" in vars(context):
-            from manor.client.snapshot import Snapshot
+            from manor.client.snapshot import ClusterSnapshot
 
-            Snapshot(context.agent).require_leader("it is unknown whether that exists")
+            ClusterSnapshot(context.agent).require_leader("it is unknown whether that exists")
         raise
     except ManorError as error:
         if "agent" in vars(context) and error.exit_status != USAGE:

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from manor.client import wait as waiting
 from manor.client.changes import may_have_arrived
-from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import (
     EVERY_S,
@@ -91,7 +91,7 @@ class Connection:
 
     def wait(
         self,
-        condition: Callable[[Snapshot], Outcome[T]],
+        condition: Callable[[ClusterSnapshot], Outcome[T]],
         *,
         within_s: float,
         every_s: float = EVERY_S,
@@ -108,11 +108,11 @@ class Connection:
             wake_on_schedule: a new schedule cuts the pause short.
         """
         self._responses.clear()
-        snapshot = Snapshot(self.agent)
+        snapshot = ClusterSnapshot(self.agent)
 
         def check(waited_s: float) -> Outcome[T]:
             nonlocal snapshot
-            snapshot = Snapshot(self.agent, now(), waited_s)
+            snapshot = ClusterSnapshot(self.agent, now(), waited_s)
             try:
                 outcome = condition(snapshot)
                 if needs_leader and now() - self._led_at >= MAX_AGE_S:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Say, Waiting
 from manor.config.errors import ManorError, visible
 from manor.model.ingress.failures import Cause
@@ -41,7 +41,7 @@ def warning_of_failed_requests(connection: Connection, projects: Collection[str]
 
 
 def _warn_of_new(connection: Connection, projects: Collection[str], before: Mapping[str, NodeInfo], warn: Say) -> None:
-    def all_reported(snapshot: Snapshot) -> Outcome[dict[str, Counter[str]]]:
+    def all_reported(snapshot: ClusterSnapshot) -> Outcome[dict[str, Counter[str]]]:
         if snapshot.waited_s < _REPORTED_WITHIN_S:
             return Waiting("the count of failed requests")
         return Done(_new_failures(projects, before, snapshot.brief_nodes))

@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health.instance_history import observe
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import QUERIES, Usage
 from manor.model.responses import NodeInfo, Status
 from manor.model.schedule import Envelope
@@ -30,7 +30,7 @@ def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usag
     return usage
 
 
-def fetch_snapshot(agent: Client) -> Snapshot:
+def fetch_snapshot(agent: Client) -> HealthSnapshot:
     status: Status = agent.get("/v1/status", Status)
     nodes: dict[str, NodeInfo] = agent.get("/v1/nodes", dict[str, NodeInfo])
     responder = next((node for node in nodes.values() if node.is_self), NodeInfo())
@@ -43,7 +43,7 @@ def fetch_snapshot(agent: Client) -> Snapshot:
             raise
         schedule, scheduled_at = None, now
     instances = list_instances(schedule or {}, nodes)
-    return Snapshot(
+    return HealthSnapshot(
         now=now,
         status=status,
         nodes=nodes,

@@ -36,10 +36,10 @@ class ClusterView(ClusterServices, frozen=True):
     @classmethod
     def fetch(cls, agent: Client) -> ClusterView:
         """Return the view of one snapshot, whether or not the node has a leader."""
-        return retry(lambda: Snapshot(agent).view, agent=agent)
+        return retry(lambda: ClusterSnapshot(agent).view, agent=agent)
 
 
-class Snapshot:
+class ClusterSnapshot:
     """`now` is the monotonic time, and `waited_s` the time since the wait began."""
 
     def __init__(self, agent: Client, now: float = 0.0, waited_s: float = 0.0) -> None:
@@ -51,7 +51,7 @@ class Snapshot:
         self._is_led = False  # as shown by a part that has been read
 
     @classmethod
-    def of(cls, responses: Mapping[str, Any], now: float = 0.0, waited_s: float = 0.0) -> Snapshot:
+    def of(cls, responses: Mapping[str, Any], now: float = 0.0, waited_s: float = 0.0) -> ClusterSnapshot:
         """Return a snapshot with these responses, by path."""
 
         def fetch(path: str, into: Any = Any) -> Any:

@@ -17,6 +17,7 @@ from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.compose.git_files import is_ignored
@@ -26,7 +27,6 @@ from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
-from manor.config.structs import DataStruct
 from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.model.allowances import Allowances
 from manor.volumes.engines import RABBITMQ, servers_in
@@ -57,7 +57,7 @@ class Kind(enum.Enum):
     HOST = "a path on the nodes"
 
 
-class Source(DataStruct, frozen=True):
+class Source(Struct, frozen=True):
     """A mounted path. `key` is how the project names it, which does not depend on where it is checked out."""
 
     path: Path

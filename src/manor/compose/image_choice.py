@@ -10,17 +10,17 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Collection
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.compose.images import LOCAL_TRANSPORTS, dockerfile_of
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Service
 from manor.compose.spec import UNUSED_BUILD
-from manor.config.structs import DataStruct
 from manor.vagga.inputs.image_references import short_name
 
 
-class KnownImages(DataStruct, frozen=True, kw_only=True):
+class KnownImages(Struct, frozen=True, kw_only=True):
     """What the choice depends on besides the file."""
 
     built: Collection[str] = ()  # the services that run an image of their `build`

@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
 
 
 class Treatment(enum.Enum):
@@ -20,7 +20,7 @@ class Treatment(enum.Enum):
     REFUSED = enum.auto()
 
 
-class Row(DataStruct, frozen=True):
+class Row(Struct, frozen=True):
     """Related keys. `text` is their meaning if they are supported, else the reason or remedy that users are told."""
 
     treatment: Treatment

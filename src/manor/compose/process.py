@@ -6,10 +6,11 @@ import re
 from collections.abc import Sequence
 from typing import Final, Literal
 
+from msgspec import Struct
+
 from manor.compose.parser.model import Data
 from manor.compose.service import Service
 from manor.compose.yaml_output import given
-from manor.config.structs import DataStruct
 from manor.kernel.sysctls import sysctl_problem
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.model.network.service_map import HOST_NAME
@@ -24,7 +25,7 @@ UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first ch
 _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
 
 
-class RestartPolicy(DataStruct, frozen=True):
+class RestartPolicy(Struct, frozen=True):
     condition: Literal["always", "auto", "on-failure", "no"]
     limit: int | None = None
 

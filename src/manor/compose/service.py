@@ -11,7 +11,6 @@ import msgspec
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.resolve import lookup
 from manor.compose.spec import Condition, ServiceSpec
-from manor.config.structs import DataStruct
 from manor.delivery.project_section import MountRecord
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import Route
@@ -22,7 +21,7 @@ KeyPath = tuple[str | int, ...]
 RouteCheck = Callable[[Sequence[Route]], Mapping[Route, str]]  # returns why routes would be refused
 
 
-class Target(DataStruct, frozen=True, kw_only=True):
+class Target(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster that a project is compiled for. The defaults are those of a new one."""
 
     encrypt: Callable[[str, bytes], str] = msgspec.field(default=lambda _name, _value: NOT_ENCRYPTED_YET)
@@ -39,7 +38,7 @@ class Target(DataStruct, frozen=True, kw_only=True):
     with_anonymous_volumes: Collection[str] = ()  # services whose image's VOLUMEs have had no names so far
 
 
-class Service(DataStruct, frozen=True, dict=True):
+class Service(msgspec.Struct, frozen=True, dict=True):
     """One service of a project. Errors are reported at a key of it, given as a path."""
 
     name: str

@@ -5,11 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import yaml
+from msgspec import Struct
 
-from manor.config.structs import DataStruct
 
-
-class Tagged(DataStruct, frozen=True):
+class Tagged(Struct, frozen=True):
     """A YAML value with a tag: `!Tag value`."""
 
     tag: str

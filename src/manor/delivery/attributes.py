@@ -14,7 +14,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.layers import LAYER_FILE
 from manor.delivery.names import escape_path, is_relative_path, unescape_path
@@ -28,7 +29,7 @@ _SYNTAX: Final = re.compile(rb"([0-7]{1,4}) ([0-9]{1,5}):([0-9]{1,5})")
 _CONFIG_KEY: Final = re.compile(rb"""\b(executable|extends|writable[-_]root)["']?\s*:""")
 
 
-class Attributes(DataStruct, frozen=True):
+class Attributes(Struct, frozen=True):
     """Permission bits, and the owner as the container sees it."""
 
     mode: int

@@ -19,7 +19,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.names import COMPONENT, escape_path, is_relative_path, unescape_path
 from manor.kernel.rooted_paths import read_inside
@@ -31,7 +32,7 @@ FILE_BYTES_MAX: Final = 64 << 20
 SYMLINKS_MAX: Final = 40  # in one path, as in Linux
 
 
-class LayerFile(DataStruct, frozen=True):
+class LayerFile(Struct, frozen=True):
     below: tuple[str, ...] = ()
     deleted: frozenset[bytes] = frozenset()
 

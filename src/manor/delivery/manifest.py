@@ -31,7 +31,6 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from manor.config.structs import DataStruct
 from manor.delivery.attributes import ATTRIBUTES_FILE, ID_MAX, Attributes, read_attributes, uses_attributes
 from manor.delivery.errors import ImageMalformed
 from manor.delivery.names import escape_path, is_relative_path, unescape_path
@@ -61,7 +60,7 @@ _RESERVED: Final = ATTRIBUTES_FILE.encode()
 T = TypeVar("T")
 
 
-class Entry(DataStruct, frozen=True, gc=False):
+class Entry(msgspec.Struct, frozen=True, gc=False):
     kind: Literal["d", "f", "x", "l"]
     path: bytes
     size: int = 0
@@ -83,7 +82,7 @@ class Entry(DataStruct, frozen=True, gc=False):
         return line if self.attributes is None else b"%b %b" % (line, bytes(self.attributes))
 
 
-class Manifest(DataStruct, frozen=True, dict=True):
+class Manifest(msgspec.Struct, frozen=True, dict=True):
     entries: tuple[Entry, ...]
 
     @property

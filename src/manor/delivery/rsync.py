@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.config.program_errors import last_errors, without_middle
 from manor.config.programs import require_programs
-from manor.config.structs import DataStruct
 from manor.http.ssh import PRINT_MARKER, SKIP_GREETING, for_any_shell, is_openssh, session_command
 
 SILENCE_S: Final = 60  # no byte for this long: the connection is dead
@@ -25,7 +25,7 @@ ERROR_CHARACTERS_MAX: Final = 500
 _PERCENT: Final = re.compile(rb"\b(\d{1,3})%")
 
 
-class RsyncTransport(DataStruct, frozen=True):
+class RsyncTransport(Struct, frozen=True):
     """How rsync connects to a node."""
 
     host: str | None = None  # ssh destination (default: the node's address)

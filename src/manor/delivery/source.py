@@ -10,7 +10,8 @@ import os
 from pathlib import Path
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.delivery.errors import BadUsage, ImageMalformed, NotSupported
 from manor.delivery.layers import read_layer_file
 from manor.kernel.id_map import IdMap, parse_map
@@ -18,7 +19,7 @@ from manor.kernel.id_map import IdMap, parse_map
 ARCHIVES: Final = (".tar", ".tar.gz", ".tgz", ".tar.zst", ".tar.xz", ".tar.bz2")
 
 
-class Source(DataStruct, frozen=True):
+class Source(Struct, frozen=True):
     root: Path
     name: str | None  # `NAME.HASH` of a vagga image
     uid_map: IdMap | None  # both or none

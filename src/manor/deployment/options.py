@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
 
 
-class ChangeOptions(DataStruct, frozen=True, kw_only=True):
+class ChangeOptions(Struct, frozen=True, kw_only=True):
     """How a plan is shown, executed and verified."""
 
     dry_run: bool = False

@@ -14,7 +14,6 @@ from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
@@ -395,7 +394,7 @@ class ClusterState(_State, kw_only=True):
             self.admitted[name] = max(now, self.forgotten.pop(name, 0))
 
 
-class Parent(DataStruct, frozen=True):
+class Parent(msgspec.Struct, frozen=True):
     """A schedule this round starts from."""
 
     hash: str

@@ -19,7 +19,6 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.config.structs import DataStruct
 
 ANCESTORS_MAX: Final = 32
 CHANGES_MAX: Final = 1_000
@@ -374,7 +373,7 @@ def _kind(value: Any) -> str:
 # Differences.
 
 
-class Difference(DataStruct, frozen=True):
+class Difference(msgspec.Struct, frozen=True):
     path: str  # nodes.beta.roles.site.daemons.web-b.instances
     op: Literal["add", "remove", "change"]
     old: Any = None

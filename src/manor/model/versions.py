@@ -8,7 +8,6 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.delivery.origin import ORIGIN, origin_of
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 
@@ -118,7 +117,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         return sorted({process.image for process in (*self.daemons.values(), *self.commands.values())})
 
 
-class Versions(DataStruct, frozen=True):
+class Versions(msgspec.Struct, frozen=True):
     """The releases in `runtime/ROLE`. Keys that do not look like versions are parameters of the role."""
 
     usable: dict[str, Version] = msgspec.field(default_factory=dict)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, Refused
@@ -46,7 +46,7 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
     awaited = Waiting(f"a leader that has forgotten {', '.join(names)}", remedy="see `manor status`")
 
     def attempt() -> Outcome[None]:
-        snapshot = Snapshot(agent)
+        snapshot = ClusterSnapshot(agent)
         if snapshot.status.leader is None:
             if recover:
                 for name in names:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO
 
 from manor.backup.agent_client import agent_at
-from manor.backup.model import Snapshot
+from manor.backup.model import BackupSnapshot
 from manor.http.client import Client, NoConnection
 from manor.transfer.order import Order
 from manor.trust.keys import ClusterKeys
@@ -36,7 +36,7 @@ class Agents:
         """Send a message to the worker on another node, and return its response."""
         return self._request(node, "POST", f"/v1/volume-operations/{self.order.id}/data", message)
 
-    def download(self, stored: Snapshot, file: IO[bytes]) -> None:
+    def download(self, stored: BackupSnapshot, file: IO[bytes]) -> None:
         """Copy a backup from the node that stores it; see `verwalter/backup_store.py`."""
         while True:
             name = f"{stored.volume}/{stored.id}/{file.tell()}"

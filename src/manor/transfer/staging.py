@@ -10,7 +10,7 @@ from functools import partial
 
 from manor.backup import isolated, restore
 from manor.backup.deferred import end_transfer, save_point
-from manor.backup.model import STORED, DumpDeferred, Snapshot
+from manor.backup.model import STORED, BackupSnapshot, DumpDeferred
 from manor.backup.node import Node
 from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, remove_tree
@@ -108,7 +108,7 @@ class Stager:
                 remove_tree(data)
                 data.mkdir()
 
-    def _download(self, stored: Snapshot) -> None:
+    def _download(self, stored: BackupSnapshot) -> None:
         directory = self.node.uploads / stored.volume
         remove_tree(directory)
         self.node.directory.mkdir(mode=0o700, parents=True, exist_ok=True)

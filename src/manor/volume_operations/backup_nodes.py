@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
 from manor.backup.history import THIS_CLUSTER as THIS_CLUSTER
 from manor.backup.history import short_id as short_id
-from manor.backup.model import STORED, BackupFailed, Snapshot
+from manor.backup.model import STORED, BackupFailed, BackupSnapshot
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected as is_selected
 from manor.client.wait import Waiting, announce_if_slow
@@ -88,10 +88,10 @@ class BackupNodes:
     def list_snapshots(self) -> Response:
         return self.call(self.nearest(), Request(operation="list"))
 
-    def list_stored(self, name: str | None) -> list[Snapshot]:
+    def list_stored(self, name: str | None) -> list[BackupSnapshot]:
         """Return the files that roles' `backups` keep on the live nodes, once for each node that has one."""
 
-        def list_on(node: str) -> list[Snapshot]:
+        def list_on(node: str) -> list[BackupSnapshot]:
             try:
                 return self.call(node, Request(operation="list-stored")).snapshots
             except ManorError as error:
@@ -106,7 +106,7 @@ class BackupNodes:
         found = (snapshot for node in sorted(inventory.live_nodes) for snapshot in list_on(node))
         return self._in_order_of_making([snapshot for snapshot in found if is_selected(snapshot.volume, name)])
 
-    def _in_order_of_making(self, files: list[Snapshot]) -> list[Snapshot]:
+    def _in_order_of_making(self, files: list[BackupSnapshot]) -> list[BackupSnapshot]:
         """Correct the times of stored backups where a wrong clock has named one."""
         shift_ms = cluster_state(self.transfer.schedule()).clock_shift_ms if files else 0
         now = int(1000 * cluster_time()) + STEP_MIN_MS
@@ -151,7 +151,7 @@ class BackupNodes:
 
         return [key for current in in_parallel(catch_up_on, sorted(nodes)) for key in current]
 
-    def measure(self, snapshot: Snapshot, key: str, node: str) -> Space | None:
+    def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space | None:
         """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
         try:
             if snapshot.method != STORED or snapshot.node == node:
@@ -164,7 +164,7 @@ class BackupNodes:
             return None
         return replace(space, needed=needed + (snapshot.size or 0))
 
-    def stage(self, snapshot: Snapshot, key: str, node: str, *, may_defer: bool = False) -> Response:
+    def stage(self, snapshot: BackupSnapshot, key: str, node: str, *, may_defer: bool = False) -> Response:
         """Prepare a snapshot on `node` as the next content of the volume `key`."""
         if snapshot.method == STORED and snapshot.node != node:
             self._copy_stored(snapshot, node)
@@ -173,7 +173,7 @@ class BackupNodes:
         )
         return self.call(node, request)
 
-    def _copy_stored(self, snapshot: Snapshot, node: str) -> None:
+    def _copy_stored(self, snapshot: BackupSnapshot, node: str) -> None:
         """Through this machine, because nodes have no SSH keys."""
         read = shlex.join(["cat", f"{STORED_DIRECTORY}/{snapshot.volume}/{snapshot.id}"])
         directory = f"{UPLOADS_DIRECTORY}/{snapshot.volume}"
@@ -184,7 +184,7 @@ class BackupNodes:
         if reader.returncode != 0:
             raise ManorError(f"cannot read {snapshot.id} on {snapshot.node}")
 
-    def back_up(self, key: str, set_id: str = "") -> Snapshot | None:
+    def back_up(self, key: str, set_id: str = "") -> BackupSnapshot | None:
         """Take a backup of a volume and return it, or None if the volume is excluded."""
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")

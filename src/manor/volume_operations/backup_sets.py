@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from manor.backup.model import Snapshot
+from manor.backup.model import BackupSnapshot
 from manor.backup.sets import FILES, database_volumes
 from manor.config.errors import ManorError
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -15,7 +15,7 @@ from manor.volume_operations.backup_nodes import BackupNodes
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Attempt:
     volume: str
-    snapshot: Snapshot | None = None  # None without an error: the volume is excluded
+    snapshot: BackupSnapshot | None = None  # None without an error: the volume is excluded
     error: ManorError | None = None
 
 

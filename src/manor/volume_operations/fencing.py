@@ -12,7 +12,7 @@ import msgspec
 from manor.client import changes
 from manor.client.conditions.services import settles_within_s
 from manor.client.killed_servers import warn_of_kill
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
@@ -101,7 +101,7 @@ def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenc
 def _stops_within_s(access: VolumeAccess) -> float:
     """Return a time that covers the longest grace period of any project."""
     with contextlib.suppress(ManorError):  # the node has no schedule
-        return max(map(settles_within_s, Snapshot(access.agent).roles.values()), default=SETTLES_WITHIN_S)
+        return max(map(settles_within_s, ClusterSnapshot(access.agent).roles.values()), default=SETTLES_WITHIN_S)
     return SETTLES_WITHIN_S
 
 
@@ -124,7 +124,7 @@ def _has_stayed(access: VolumeAccess, node: str, generations: Mapping[str, int])
     """Return whether the leader has the volumes on the node as before, and no request could still change that."""
     if any(map(changes.is_made, (membership_of(node), *generations))):
         return False
-    snapshot = Snapshot(access.agent)
+    snapshot = ClusterSnapshot(access.agent)
     snapshot.require_leader()
     pins = read_pins(snapshot.schedule)
     if node not in snapshot.brief_nodes or running_on(generations, read_operations(snapshot.schedule)):

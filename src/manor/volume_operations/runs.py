@@ -9,7 +9,7 @@ from typing import Final
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.deployment.runs.one_off import runs_on_volumes
@@ -24,7 +24,7 @@ def await_runs(agent: Client, volumes: Collection[str], say: Callable[[str], Non
     Connection(agent, say).wait(partial(runs_ended, volumes), within_s=math.inf)
 
 
-def runs_ended(volumes: Collection[str], snapshot: Snapshot) -> Outcome[None]:
+def runs_ended(volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[None]:
     view = snapshot.view
     by_hand = runs_on_volumes(view, volumes)
     runs = by_hand or runs_on_volumes(view, volumes, with_jobs=True)

@@ -22,7 +22,7 @@ from manor.client.conditions.volumes import (
 )
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
 from manor.features import Feature
@@ -182,7 +182,7 @@ class Operations:
         has_ended = OperationEnded(id)
         shown: set[int | str] = set()
 
-        def check(snapshot: Snapshot) -> Outcome[Operation]:
+        def check(snapshot: ClusterSnapshot) -> Outcome[Operation]:
             running = read_operations(snapshot.schedule).get(id)
             if running is not None and not running.has_ended and running.phase not in shown:
                 shown.add(running.phase)

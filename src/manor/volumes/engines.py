@@ -7,10 +7,10 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
 
 
-class Engine(DataStruct, frozen=True, kw_only=True):
+class Engine(Struct, frozen=True, kw_only=True):
     """How to recognise an engine by its files, by a running server, and by a command line. No I/O.
 
     Attributes:

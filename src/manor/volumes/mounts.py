@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.delivery.releases import MOUNTS_KEY
 
 NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
@@ -30,7 +29,7 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return PurePosixPath(self.volume, self.subpath)
 
 
-class ServiceMounts(DataStruct, frozen=True):
+class ServiceMounts(msgspec.Struct, frozen=True):
     """The named volumes of one daemon or command. Only `by_path` also has the node's directories that it writes to."""
 
     volumes: frozenset[str]

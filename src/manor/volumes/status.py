@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.volumes.pin import State, VolumePin
 
 
-class Observation(DataStruct, frozen=True, kw_only=True):
+class Observation(Struct, frozen=True, kw_only=True):
     """What is known of a volume on the node that it is pinned to."""
 
     is_node_dead: bool = False
@@ -15,7 +16,7 @@ class Observation(DataStruct, frozen=True, kw_only=True):
     is_held: bool = False  # by a backup, an upload, a job or a one-off container
 
 
-class VolumeStatus(DataStruct, frozen=True):
+class VolumeStatus(Struct, frozen=True):
     """A volume is neither live nor lost while it is new, is being swapped or fails over, or its node has no report."""
 
     pin: VolumePin

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from manor.cantal.alerting import announcements
-from manor.cantal.alerting.failover import Replica, Snapshot
+from manor.cantal.alerting.failover import AlertingSnapshot, Replica
 from manor.cantal.alerting.outbox import Policy
 from manor.cantal.alerting.receivers import Notification
 from manor.model.role_state import RoleState
@@ -66,7 +66,7 @@ def test_the_next_sender_knows_what_was_sent():
         with pytest.raises(StopIteration):
             while True:
                 response = msgspec.msgpack.encode(leader.serve(poll.handover))
-                poll = election.send(msgspec.msgpack.decode(response, type=Snapshot))
+                poll = election.send(msgspec.msgpack.decode(response, type=AlertingSnapshot))
 
     listed = _, sent, missed = announce("v1 current, v2 started, v2 current, v2 failed")
     leader, follower, restarted = start("a", since=1), start("b", since=1), start("c", since=99)

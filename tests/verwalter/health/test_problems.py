@@ -9,7 +9,7 @@ import pytest
 
 from manor.model.health.instance_history import observe
 from manor.model.health.problems import find_problems
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import Usage
 from manor.model.health.volume_checks import find_written_copies
 from manor.model.responses import CertificateInfo, Kind, Status
@@ -47,7 +47,7 @@ class World:
         instances = list_instances(schedule, nodes)
         self.history = observe(self.history, instances, self.now, self.now)
         self.roles = describe_roles(schedule, nodes, instances)
-        snapshot = Snapshot(
+        snapshot = HealthSnapshot(
             now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=schedule,
             from_leader=self.status["leader"] == {"hostname": "n1"}, roles=self.roles, instances=instances,
             history=self.history, usage=self.usage, clock_offsets_ms=self.offsets,

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.backup.model import STORED, Snapshot
+from manor.backup.model import STORED, BackupSnapshot
 from manor.model.reports import Reports
 from manor.model.role_state import Parent, merge_role
 from manor.model.schedule import ANCESTORS_MAX, Envelope, ancestors_of, true_parents
@@ -211,7 +211,8 @@ def test_stored_backups_go_on_and_the_last_one_is_the_newest(play, monkeypatch, 
         assert len(made) - before in (2, 3)
 
     files = [
-        Snapshot(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED) for name in sorted(made)
+        BackupSnapshot(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED)
+        for name in sorted(made)
     ]
     nodes = BackupNodes(SimpleNamespace(schedule=lambda: play.schedule))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: SimpleNamespace(volumes={}, live_nodes={"n2"}))

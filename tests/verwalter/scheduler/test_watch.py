@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.model.health.role_checks import check_roles
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.traffic_checks import check_traffic
 from manor.model.responses import Status
 from manor.model.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
@@ -24,7 +24,9 @@ SHORT = {"seconds": 60}
 def problems(shop):
     schedule = shop.play.schedule
     roles = describe_roles(schedule, {}, ())
-    snapshot = Snapshot(now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=schedule, roles=roles)
+    snapshot = HealthSnapshot(
+        now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=schedule, roles=roles
+    )
     return [problem.kind for problem in (*check_roles(snapshot), *check_traffic(snapshot))]
 
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from manor.backup import methods, redis, take
 from manor.backup.continuous.repository import INCREMENT_TAG
 from manor.backup.databases import POSTGRES, find_servers
-from manor.backup.model import BackupFailed, Snapshot, Target
+from manor.backup.model import BackupFailed, BackupSnapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.paused_copy import CannotCopy, is_settled
 from manor.kernel.files import remove_tree, write_whole
@@ -44,7 +44,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int = 0
     checked_at: int = 0
     rest_s: float = EVERY_S
-    last: Snapshot | None = None  # the last increment, without its id and time
+    last: BackupSnapshot | None = None  # the last increment, without its id and time
     inode: int = 0  # of the directory that it was taken of
 
     def gap_until(self, time: int) -> int:
@@ -110,7 +110,7 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     return replace(state, sequence=snapshot.sequence, last=None)
 
 
-def _store(node: Node, target: Target, snapshot: Snapshot, work: Path, time: int | None = None) -> None:
+def _store(node: Node, target: Target, snapshot: BackupSnapshot, work: Path, time: int | None = None) -> None:
     capture = methods.capture_files(target, work)
     if capture.stream is not None or capture.method == UNSAFE:
         raise CannotCopy("method", "its database is too large or too busy for a short pause")

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from manor.backup.model import Snapshot
+from manor.backup.model import BackupSnapshot
 
 BASE: Final = "base"  # the method of a base
 
@@ -60,8 +60,8 @@ class Piece(msgspec.Struct, frozen=True, kw_only=True):
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
     pieces: list[Piece] = []
-    bases: list[Snapshot] = []
-    increments: list[Snapshot] = []
+    bases: list[BackupSnapshot] = []
+    increments: list[BackupSnapshot] = []
 
     def streams(self) -> dict[str, list[Piece]]:
         """Return the pieces of each stream, by its id."""
@@ -70,7 +70,7 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
             streams.setdefault(piece.stream.id, []).append(piece)
         return streams
 
-    def bases_of(self, pieces: Iterable[Piece]) -> list[tuple[Base, Snapshot]]:
+    def bases_of(self, pieces: Iterable[Piece]) -> list[tuple[Base, BackupSnapshot]]:
         """Return those bases of a stream that still exist, oldest first."""
         known = sorted({base for piece in pieces for base in piece.bases}, key=lambda base: (base.end, base.time))
         return [(base, snapshot) for base in known for snapshot in self.bases if snapshot.id.startswith(base.id)]

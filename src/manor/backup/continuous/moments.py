@@ -13,7 +13,7 @@ from itertools import zip_longest
 from msgspec.structs import replace
 
 from manor.backup.continuous.model import Base, Listing, Piece, Stream, unbroken_run
-from manor.backup.model import Replay, Snapshot
+from manor.backup.model import BackupSnapshot, Replay
 from manor.volumes.pin import Arrival
 
 
@@ -30,7 +30,7 @@ class Span:
     snapshot_ids: Sequence[str]
 
 
-def candidates(listing: Listing, at: int | None) -> list[Snapshot]:
+def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     """Return the increments, and each stream as a backup at the time `at`, or as near before it as the stream gets."""
     found = list(listing.increments)
     for pieces in listing.streams().values():
@@ -49,7 +49,7 @@ def candidates(listing: Listing, at: int | None) -> list[Snapshot]:
 
 def before_departures(
     listing: Listing, at: int | None, arrivals: Mapping[str, Sequence[Arrival]]
-) -> Iterator[Snapshot]:
+) -> Iterator[BackupSnapshot]:
     """Yield each stream that went on after its volume had left that node, as a backup of its last moment there.
 
     Such a stream is stale as a whole, but not up to then. `arrivals` are by volume, of the cluster that has it now.
@@ -74,7 +74,7 @@ def _departure(listing: Listing, stream: Stream, arrivals: Sequence[Arrival] = (
     return min(generations, default=None)
 
 
-def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[tuple[Base, Snapshot, int]]:
+def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[tuple[Base, BackupSnapshot, int]]:
     """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
     for base, snapshot in listing.bases_of(pieces):
         run = unbroken_run(pieces, base.redo)
@@ -105,7 +105,7 @@ def spans(listing: Listing) -> list[Span]:
             )
             for until, since in beginnings.items()
         ]
-    increments: dict[tuple[str, str, str], list[Snapshot]] = {}
+    increments: dict[tuple[str, str, str], list[BackupSnapshot]] = {}
     for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):
         increments.setdefault((snapshot.volume, snapshot.cluster, snapshot.volume_id), []).append(snapshot)
     for own in increments.values():
@@ -113,9 +113,9 @@ def spans(listing: Listing) -> list[Span]:
     return sorted(found, key=lambda span: (span.since, span.volume))
 
 
-def _spans_of_increments(increments: Sequence[Snapshot]) -> Iterator[Span]:
+def _spans_of_increments(increments: Sequence[BackupSnapshot]) -> Iterator[Span]:
     """Yield the spans of one volume's increments, which are in their order. An overdue one begins another."""
-    run: list[Snapshot] = []
+    run: list[BackupSnapshot] = []
     for snapshot, following in zip_longest(increments, increments[1:]):
         run.append(snapshot)
         if following is None or following.gap_since >= snapshot.time:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from manor.backup.continuous.model import Listing
 from manor.backup.history import UnclearChoice, format_time
-from manor.backup.model import LaterFiles, Snapshot
+from manor.backup.model import BackupSnapshot, LaterFiles
 from manor.backup.sets import FILES
 from manor.model.views.events import Period
 from manor.volumes.pin import VolumePin
@@ -17,7 +17,7 @@ from manor.volumes.pin import VolumePin
 _NEGLIGIBLE_MS: Final = 2000
 
 
-def with_later_files(chosen: Snapshot, later: Sequence[Snapshot], at: int) -> Snapshot:
+def with_later_files(chosen: BackupSnapshot, later: Sequence[BackupSnapshot], at: int) -> BackupSnapshot:
     """Return a backup of files, completed up to `at` from the next one if increments cover that time."""
     following = next((snapshot for snapshot in later if snapshot.generation == chosen.generation), None)
     if following is None or (chosen.method, following.method) != (FILES, FILES):
@@ -27,12 +27,12 @@ def with_later_files(chosen: Snapshot, later: Sequence[Snapshot], at: int) -> Sn
     return replace(chosen, later_files=LaterFiles(snapshot=following.id, moment=at, snapshot_time=following.time))
 
 
-def moment_of(snapshot: Snapshot) -> int:
+def moment_of(snapshot: BackupSnapshot) -> int:
     """Return the moment that a restore of it reaches."""
     return snapshot.time if snapshot.later_files is None else snapshot.later_files.moment
 
 
-def refuse_replaced(newest: Snapshot, cluster: str, pin: VolumePin | None) -> None:
+def refuse_replaced(newest: BackupSnapshot, cluster: str, pin: VolumePin | None) -> None:
     """Raise UnclearChoice if a continuous backup only has the result of a restore that may have been undone."""
     if pin is None or pin.fill is None or not newest.is_continuous or newest.cluster != cluster:
         return
@@ -44,7 +44,7 @@ def refuse_replaced(newest: Snapshot, cluster: str, pin: VolumePin | None) -> No
 
 
 def describe_shortfalls(
-    chosen: Sequence[Snapshot], listing: Listing, wanted: int | None, unchanged: Collection[str]
+    chosen: Sequence[BackupSnapshot], listing: Listing, wanted: int | None, unchanged: Collection[str]
 ) -> Iterator[str]:
     """Yield a warning for each volume that falls short of the wanted time, or of a database whose rows may name it.
 
@@ -77,7 +77,7 @@ def describe_shortfalls(
             )
 
 
-def release_of(snapshot: Snapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
+def release_of(snapshot: BackupSnapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
     """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
     running = [
         (version, period)

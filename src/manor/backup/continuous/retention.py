@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from manor.backup.continuous.model import Listing, Piece, unbroken_run
-from manor.backup.model import Snapshot
+from manor.backup.model import BackupSnapshot
 
 _HOUR_MS: Final = 3_600_000
 _THINNING: Final = ((48 * _HOUR_MS, 6 * _HOUR_MS), (3 * _HOUR_MS, _HOUR_MS))  # from this age on, one in this time
@@ -44,7 +44,9 @@ def _needed_of_stream(listing: Listing, pieces: Sequence[Piece], horizon: int, n
         yield from (piece.id for piece in (*unbroken_run(pieces, start), *unbroken_run(settled, start)))
 
 
-def _needed_increments(increments: Sequence[Snapshot], horizon: int, now: int, *, keeps_last: bool) -> Iterator[str]:
+def _needed_increments(
+    increments: Sequence[BackupSnapshot], horizon: int, now: int, *, keeps_last: bool
+) -> Iterator[str]:
     ordered = sorted(increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence))
     recent = [snapshot for snapshot in ordered if snapshot.time > horizon]
     if recent or keeps_last:  # the volume was like this when the window began

@@ -23,7 +23,7 @@ from manor.cantal.alerting.outbox import NotificationLog, Outbox, Policy
 SENDERS_MAX: Final = 3
 
 
-class Snapshot(msgspec.Struct, frozen=True):
+class AlertingSnapshot(msgspec.Struct, frozen=True):
     """An agent's alerting state. `run` changes when the agent restarts, and `now` is its clock."""
 
     run: str
@@ -37,7 +37,7 @@ class Poll(NamedTuple):
     """Request a peer's snapshot, after giving it ours if `handover` is set."""
 
     peer: str
-    handover: Snapshot | None = None
+    handover: AlertingSnapshot | None = None
 
 
 class Replica:
@@ -59,7 +59,7 @@ class Replica:
         self.outboxes = {key: Outbox(policy, logs.get(key)) for key, policy in receivers.items()}
         self.is_leader, self.sends_to = False, set()
 
-    def elect(self, lower_peers: Iterable[str]) -> Generator[Poll, Snapshot | None, None]:
+    def elect(self, lower_peers: Iterable[str]) -> Generator[Poll, AlertingSnapshot | None, None]:
         """Run one round over the live peers with lower ids, ascending.
 
         Reply to each `Poll` with the peer's snapshot, or None if it is unreachable or configured differently.
@@ -86,7 +86,7 @@ class Replica:
         if not found:
             self.is_leader, self._followed_run = True, self._run
 
-    def serve(self, handover: Snapshot | None) -> Snapshot:
+    def serve(self, handover: AlertingSnapshot | None) -> AlertingSnapshot:
         """Respond to a peer's `Poll`. Merged alerts that no longer apply resolve at the next evaluation."""
         if handover is not None:
             rules, logs = self._localise(handover)
@@ -98,10 +98,10 @@ class Replica:
                 self.outboxes[key].log.merge(log)
         return self.snapshot()
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> AlertingSnapshot:
         logs = {key: outbox.log for key, outbox in self.outboxes.items()}
         failing = frozenset(key for key, outbox in self.outboxes.items() if outbox.is_failing)
-        return Snapshot(self._run, self._clock(), self.rules, logs, failing)
+        return AlertingSnapshot(self._run, self._clock(), self.rules, logs, failing)
 
     def track(self) -> None:
         """Pass the firing alerts to the outboxes that this agent serves."""
@@ -110,7 +110,7 @@ class Replica:
         for key in self.sends_to:
             self.outboxes[key].track(firing, self._clock())
 
-    def _localise(self, snapshot: Snapshot) -> tuple[dict[str, RuleState], dict[str, NotificationLog]]:
+    def _localise(self, snapshot: AlertingSnapshot) -> tuple[dict[str, RuleState], dict[str, NotificationLog]]:
         """Copy a peer's state onto our clock."""
         by_s = self._clock() - snapshot.now
         return (

@@ -21,7 +21,7 @@ from manor.cantal.alerting.alerts import Alert
 from manor.cantal.alerting.announcements import AnnouncementLog
 from manor.cantal.alerting.config import AlertsConfig, Receiver
 from manor.cantal.alerting.evaluator import GroupEvaluator
-from manor.cantal.alerting.failover import Poll, Replica, Snapshot
+from manor.cantal.alerting.failover import AlertingSnapshot, Poll, Replica
 from manor.cantal.alerting.outbox import RETRY_S_MAX, Policy
 from manor.cantal.alerting.problem_details import ProblemSource
 from manor.cantal.alerting.receivers import ALERTMANAGER_RESEND_S, DeliveryFailed, Notification, send
@@ -46,10 +46,10 @@ log = logging.getLogger(__name__)
 
 
 class PollRequest(msgspec.Struct, frozen=True):
-    """The payload of an `alerts` request. The response is a `Snapshot`, or empty if the digests differ."""
+    """The payload of an `alerts` request. The response is a `AlertingSnapshot`, or empty if the digests differ."""
 
     config_digest: bytes
-    handover: Snapshot | None = None
+    handover: AlertingSnapshot | None = None
 
 
 class Alerting:
@@ -165,13 +165,13 @@ class Alerting:
         self._skip_until = {peer: until for peer, until in self._skip_until.items() if until > time.monotonic()}
         return sorted(self._lower_peers().keys() - self._skip_until.keys())
 
-    async def _poll(self, poll: Poll) -> Snapshot | None:
+    async def _poll(self, poll: Poll) -> AlertingSnapshot | None:
         member = self._lower_peers().get(poll.peer)  # it may have been declared dead during this round
         payload = msgspec.msgpack.encode(PollRequest(self._digest, poll.handover))
         response = await self._cluster.request(member, NodeRequest(kind="alerts", payload=payload)) if member else None
         if isinstance(response, bytes):
             with contextlib.suppress(msgspec.DecodeError, UnicodeError):
-                return msgspec.msgpack.decode(response, type=Snapshot)
+                return msgspec.msgpack.decode(response, type=AlertingSnapshot)
         self._skip_until[poll.peer] = time.monotonic() + (
             SKIP_UNREACHABLE_S if response is None else SKIP_OTHER_CONFIG_S
         )

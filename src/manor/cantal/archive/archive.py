@@ -39,7 +39,7 @@ class _State(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class ArchiveSnapshot:
     """The archive at one moment, with the raw samples that it does not have yet."""
 
     segments: tuple[Segment, ...]
@@ -78,12 +78,12 @@ class Archive:
     def size(self) -> int:
         return sum(segment.size for segment in self._state.segments)
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> ArchiveSnapshot:
         segments, recorded_until = self._state
         view, moved_ms = self._store.private_view()
         newest = view.times.item(-1) if len(view.times) else 0
         edges = interval_edges(view.times, recorded_until + moved_ms, newest, self._step_ms, partial=True)
-        return Snapshot(segments, view, edges)
+        return ArchiveSnapshot(segments, view, edges)
 
     def peers_between(self, start: int, end: int) -> set[str]:
         """Return the names of the other nodes that the cluster had in this period."""

@@ -13,7 +13,7 @@ import msgspec
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
@@ -199,7 +199,7 @@ def _revoke_domains(context: Context) -> None:
         print(f"{options.name} may not serve {domain} below another project's wildcard")
 
 
-def _domain_revoked(domain: str, snapshot: Snapshot) -> Outcome[None]:
+def _domain_revoked(domain: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     return Waiting(f"a schedule without {domain}") if domain in read_allowed_domains(snapshot.schedule) else Done(None)
 
 

@@ -14,7 +14,7 @@ from manor.backup import history
 from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous import moments
 from manor.backup.history import THIS_CLUSTER, format_time, short_id
-from manor.backup.model import STORED, Snapshot
+from manor.backup.model import STORED, BackupSnapshot
 from manor.backup.protocol import Request
 from manor.backup.restore_plan import is_selected
 from manor.cli.confirmation import confirm
@@ -103,10 +103,10 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
 
 
 def _traced(
-    snapshots: Sequence[Snapshot], cluster: str, pins: Mapping[str, VolumePin], now: int
-) -> list[list[Snapshot]]:
+    snapshots: Sequence[BackupSnapshot], cluster: str, pins: Mapping[str, VolumePin], now: int
+) -> list[list[BackupSnapshot]]:
     """Return each backup with its copies on other nodes, oldest first."""
-    copies: dict[tuple[int, str, int, str], list[Snapshot]] = {}
+    copies: dict[tuple[int, str, int, str], list[BackupSnapshot]] = {}
     by_volume = sorted(snapshots, key=lambda snapshot: snapshot.volume)
     for key, group in groupby(by_volume, lambda snapshot: snapshot.volume):
         for snapshot in history.trace(list(group), cluster, pins.get(key), now):
@@ -114,13 +114,15 @@ def _traced(
     return [copies[identity] for identity in sorted(copies)]
 
 
-def _sets_of_several_volumes(snapshots: Sequence[Snapshot]) -> set[str]:
+def _sets_of_several_volumes(snapshots: Sequence[BackupSnapshot]) -> set[str]:
     members = {(snapshot.set_id, snapshot.volume) for snapshot in snapshots if snapshot.set_id}
     counts = Counter((set_id, key.partition("/")[0]) for set_id, key in members)
     return {set_id for (set_id, _), count in counts.items() if count > 1}
 
 
-def _note(snapshot: Snapshot, pin: VolumePin | None, now: int, shared_sets: Collection[str], *, is_own: bool) -> str:
+def _note(
+    snapshot: BackupSnapshot, pin: VolumePin | None, now: int, shared_sets: Collection[str], *, is_own: bool
+) -> str:
     if snapshot.stale:
         return f"stale copy on {snapshot.node}"
     is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
@@ -134,7 +136,7 @@ def _note(snapshot: Snapshot, pin: VolumePin | None, now: int, shared_sets: Coll
     return ", ".join(notes)
 
 
-def _drill_result(snapshot: Snapshot, status: VolumeBackupStatus | None) -> str | None:
+def _drill_result(snapshot: BackupSnapshot, status: VolumeBackupStatus | None) -> str | None:
     if status is None:
         return None
     if status.drill is not None and status.drill.failed and status.drilled == snapshot.id:

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from manor.backup.history import format_time as format_time
 from manor.backup.restore_plan import END_OF_TIME_MS, RestoreRequest
 from manor.cli.data.fencing import confirm_and_fence
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.config.units import parse_duration
 from manor.deployment.plan.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -45,7 +45,7 @@ def _moment_before(nodes: BackupNodes, name: str, version: str) -> int:
 
 def _require_majority(nodes: BackupNodes) -> None:
     """Raise NoLeader at once if dead nodes prevent an election. The user has declared a loss, so waiting is useless."""
-    snapshot = Snapshot(nodes.transfer.agent)
+    snapshot = ClusterSnapshot(nodes.transfer.agent)
     if snapshot.status.leader is None and not snapshot.status.partition.majority:
         states = [node.state for node in snapshot.brief_nodes.values()]
         if 2 * states.count("dead") >= len(states):

@@ -15,7 +15,7 @@ from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.client import changes
 from manor.client.conditions.nodes import reports_arrived
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.tables import print_json
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
@@ -31,7 +31,7 @@ _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage ena
 
 def _fetch(context: Context) -> StorageOverview:
     """Return the state of replicated storage. Raises ManorError without a leader: the schedule may lack a volume."""
-    Snapshot(context.agent).require_leader("the state of the storage is unknown")
+    ClusterSnapshot(context.agent).require_leader("the state of the storage is unknown")
     Connection(context.agent).wait(reports_arrived, within_s=math.inf)
     return fetch_storage(context.agent)
 

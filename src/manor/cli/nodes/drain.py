@@ -11,7 +11,7 @@ from manor.client.conditions.nodes import drains_within_s
 from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import SETTLED_STATES
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
@@ -32,7 +32,7 @@ def wait_for_view(
 ) -> ClusterView:
     """Return the cluster once `awaited` names nothing. The agent may be down meanwhile. Raises ManorError."""
 
-    def check(snapshot: Snapshot) -> Outcome[ClusterView]:
+    def check(snapshot: ClusterSnapshot) -> Outcome[ClusterView]:
         missing = awaited(snapshot.view)
         return Done(snapshot.view) if missing is None else Waiting(missing, remedy=_SEE_STATUS)
 
@@ -66,7 +66,7 @@ class Evacuated:
     within_s: float | None = None
     _blocked_since: dict[str, float] = field(default_factory=dict, init=False)
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[Resident]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[Resident]]:
         view = snapshot.view
         node = self.node
         if mode := awaited_mode(view, node, "drain"):

@@ -18,7 +18,7 @@ from manor.cli.nodes.removal import node_action
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
 from manor.config.errors import ManorError
@@ -68,7 +68,7 @@ class RollingReboot:
     def _plan(self, chosen: Sequence[Host]) -> list[Host]:
         """Refuse what cannot work, say what will pause, and return the hosts in order."""
         agent = self.cluster.any_agent()
-        snapshot = Snapshot(agent)
+        snapshot = ClusterSnapshot(agent)
         leader = snapshot.status.leader
         if leader is None:
             raise SetupFailed(str(snapshot.explain_no_leader("no node was rebooted")))

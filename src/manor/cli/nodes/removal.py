@@ -25,7 +25,7 @@ from manor.client import changes
 from manor.client.conditions.nodes import node_drained, node_left
 from manor.client.connection import Connection, act
 from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
@@ -285,7 +285,7 @@ class NodeRemoval:
                     f"{host.name} is the last node and has volume {', '.join(volumes)}; add another node first, "
                     f"or leave the data on its disk with `manor node remove {host.name} --abandon-volumes`"
                 )
-            has_runs = bool(runs_on(Snapshot(self.cluster.agent(host)).view, host.name))
+            has_runs = bool(runs_on(ClusterSnapshot(self.cluster.agent(host)).view, host.name))
         if has_runs:
             self._wait_for_runs(self.cluster.agent(host), host)
 
@@ -310,7 +310,7 @@ class NodeRemoval:
             wireguard.leave_mesh(self.cluster, host, self.display)
 
 
-def _runs_ended(node: str, snapshot: Snapshot) -> Outcome[None]:
+def _runs_ended(node: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     runs = runs_on(snapshot.view, node)
     if not runs:
         return Done(None)

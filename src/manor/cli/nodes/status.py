@@ -25,7 +25,7 @@ from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.health.problems import find_problems
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Problem, RoleInfo, Status
 from manor.model.views.backup_notices import backup_notices
 from manor.provision.clusters import QUICK_S, Host
@@ -132,7 +132,7 @@ def fetch_load(agent: Client) -> dict[str, dict[str, float]]:
 
 def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[str, Any]) -> Iterator[str]:
     """Yield the problems that these three responses show. Kept for existing callers: `fetch_problems` finds more."""
-    snapshot = Snapshot(
+    snapshot = HealthSnapshot(
         now=int(time.time() * 1000),
         status=msgspec.convert(status, Status),
         nodes=msgspec.convert(nodes, dict[str, NodeInfo]),

@@ -8,7 +8,7 @@ from manor.cli.projects.down import remove_project
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.reports import require_reports, unreported_nodes
 from manor.client.conditions.services import changing_nodes
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.deployment.runs.exits import ExitWatch
 from manor.deployment.services import ClusterView, ServiceStatus, pick_services
@@ -26,7 +26,7 @@ def _run(context: Context) -> int:
     watches = {service.service: ExitWatch() for service in pick_services(view.services(project), names, project)}
     statuses: list[int] = []
 
-    def print_exits(snapshot: Snapshot) -> Outcome[ClusterView]:
+    def print_exits(snapshot: ClusterSnapshot) -> Outcome[ClusterView]:
         view = snapshot.view
         snapshot.require_leader()
         services = view.services(project) if project in view.projects else {}

@@ -11,7 +11,7 @@ from typing import Final
 from manor.cli.runner import Context
 from manor.cli.services.containers import reachable_hosts, run_on_nodes
 from manor.client import changes
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.deployment.runs.one_off import per_node_volumes
@@ -74,7 +74,7 @@ def wait_until_listed(context: Context, project: str, names: Sequence[str], *, i
     A short run may end before it is ever reported.
     """
 
-    def listed(snapshot: Snapshot) -> Outcome[None]:
+    def listed(snapshot: ClusterSnapshot) -> Outcome[None]:
         is_up_to_date = any(run.name in names for run in snapshot.view.runs(project)) == is_listed
         return Done(None) if is_up_to_date else Waiting(f"a report on {', '.join(names)}", is_shown=True)
 
@@ -118,7 +118,7 @@ def stop_late_runs(context: Context, project: str, jobs: Sequence[str], stopped:
     """Stop the runs that began just before these jobs were paused, until the scheduler has none. Raises ManorError."""
     known = {run.name for run in stopped}
 
-    def stop_and_check(snapshot: Snapshot) -> Outcome[None]:
+    def stop_and_check(snapshot: ClusterSnapshot) -> Outcome[None]:
         state = role_state(snapshot.schedule, project)
         left = [run for run in (state.runs.values() if state else ()) if run.command in jobs and not run.abandoned]
         if not left:

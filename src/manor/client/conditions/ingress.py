@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.ingress.status import certificates_digest, has_applied, page_checksum
@@ -28,7 +28,7 @@ class Unconfirmed(msgspec.Struct, frozen=True):
     dead: list[str]
 
 
-def routes_withdrawn(snapshot: Snapshot) -> Outcome[list[str]]:
+def routes_withdrawn(snapshot: ClusterSnapshot) -> Outcome[list[str]]:
     """Wait until no live node serves a route that the schedule no longer has. Return the running nodes that may."""
     nodes = snapshot.brief_nodes
     scheduled = scheduled_routes(snapshot.schedule)
@@ -41,7 +41,7 @@ def routes_withdrawn(snapshot: Snapshot) -> Outcome[list[str]]:
 
 
 def maintenance_applied(
-    role: str, daemons: Collection[str], is_on: bool, snapshot: Snapshot, page: str | None = None
+    role: str, daemons: Collection[str], is_on: bool, snapshot: ClusterSnapshot, page: str | None = None
 ) -> Outcome[Unconfirmed]:
     """Wait until every ingress shows the maintenance page of these daemons, or of all, or no longer does.
 
@@ -71,7 +71,7 @@ def maintenance_applied(
 
 
 def forbidden_routes_closed(
-    role: str, forbids: Callable[[str, Route], bool], snapshot: Snapshot
+    role: str, forbids: Callable[[str, Route], bool], snapshot: ClusterSnapshot
 ) -> Outcome[Unconfirmed]:
     """Wait until each node has closed the role's routes that its sandbox forbids."""
     routes = [route for route in scheduled_routes(snapshot.schedule) if route.role == role]
@@ -88,7 +88,7 @@ def forbidden_routes_closed(
     return _await_nodes(snapshot, "the revoked ports to close", has_confirmed)
 
 
-def certificates_served(snapshot: Snapshot) -> Outcome[Unconfirmed]:
+def certificates_served(snapshot: ClusterSnapshot) -> Outcome[Unconfirmed]:
     """Wait until every ingress serves the cluster's present certificates."""
     listed: list[CertificateInfo] = snapshot.get("/v1/certificates", list[CertificateInfo])
     used = [certificate for certificate in listed if certificate.role and certificate.not_after]
@@ -122,7 +122,7 @@ def _is_settled(report: NodeReport) -> bool:
 
 
 def _await_nodes(
-    snapshot: Snapshot, what: str, has_confirmed: Callable[[str, NodeReport | None], bool]
+    snapshot: ClusterSnapshot, what: str, has_confirmed: Callable[[str, NodeReport | None], bool]
 ) -> Outcome[Unconfirmed]:
     nodes = snapshot.brief_nodes
     behind = [name for name, node in nodes.items() if not has_confirmed(name, node.report)]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from manor.client.conditions.services import settles_within_s
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import REJOINS_WITHIN_S, REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.responses import NodeInfo, RoleInfo, Status
@@ -18,7 +18,7 @@ def may_elect(status: Status) -> bool:
     return status.leader is not None or status.partition.majority or status.partition.minority_allowed
 
 
-def has_majority(snapshot: Snapshot) -> Outcome[None]:
+def has_majority(snapshot: ClusterSnapshot) -> Outcome[None]:
     """Enough nodes are connected to elect a leader. A verwalter that has just started has heard from none."""
     if may_elect(snapshot.status):
         return Done(None)
@@ -31,7 +31,7 @@ def due_to_report(nodes: Mapping[str, NodeInfo]) -> list[str]:
     return [name for name, node in nodes.items() if node.state == "alive" and node.report is None]
 
 
-def reports_arrived(snapshot: Snapshot) -> Outcome[None]:
+def reports_arrived(snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes a moment to report to a new leader."""
     unreported = due_to_report(snapshot.brief_nodes)
     if unreported and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:
@@ -44,7 +44,7 @@ def drains_within_s(projects: Iterable[RoleInfo]) -> float:
     return max([DRAINED_WITHIN_S, *(2 * settles_within_s(project) for project in projects)])
 
 
-def node_drained(name: str, snapshot: Snapshot) -> Outcome[None]:
+def node_drained(name: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Wait until the scheduler has nothing left on a node."""
     node = snapshot.brief_nodes.get(name)
     if node is not None and node.mode.drained:
@@ -53,7 +53,7 @@ def node_drained(name: str, snapshot: Snapshot) -> Outcome[None]:
     return Waiting("the end of the drain", [name], remedy="`manor status` shows what cannot move", within_s=within_s)
 
 
-def node_left(name: str, snapshot: Snapshot) -> Outcome[None]:
+def node_left(name: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Wait until another node leads, and no longer counts this one."""
     leader = snapshot.status.leader
     if leader is None or leader.hostname == name or name in snapshot.brief_nodes:

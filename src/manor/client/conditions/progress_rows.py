@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, RoleInfo
 
@@ -19,7 +18,7 @@ _LOGGED_EVERY_S: Final = 60.0  # the interval between the lines of one row doubl
 _LONG_PAUSE_S: Final = 30.0  # the default `max-wait`
 
 
-class Row(DataStruct, frozen=True):
+class Row(msgspec.Struct, frozen=True):
     """The new state of a project, service or job."""
 
     name: str

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REJOINS_WITHIN_S
 from manor.client.wait import Done, Outcome, Unknown, Waiting
 from manor.model.names import name_nodes
@@ -72,7 +72,7 @@ def unmanaged_remedy(hosts: Collection[str]) -> str:
 
 
 def unmanaged_services(
-    project: str, services: Collection[str] | None, snapshot: Snapshot
+    project: str, services: Collection[str] | None, snapshot: ClusterSnapshot
 ) -> Outcome[dict[str, set[str]]]:
     """Give verwalter the time to restart. Done with those of the services, or of all, that are still without it."""
     unmanaged = unmanaged_nodes(snapshot.nodes)

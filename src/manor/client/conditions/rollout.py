@@ -15,7 +15,6 @@ from manor.client.conditions.reports import describe_silent, unmanaged_remedy
 from manor.client.conditions.rollout_status import Progress, format_problems, is_rolling_back, summarize
 from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
-from manor.config.structs import DataStruct
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 
@@ -24,7 +23,7 @@ _EXPLAINED_AFTER_S: Final = 15.0  # a new volume or image often holds up a place
 _BESIDE_SERVICES_AFTER_S: Final = 30.0  # the project's wait is then shown although a service's row shows one
 
 
-class Observation(DataStruct, frozen=True):
+class Observation(msgspec.Struct, frozen=True):
     now: float  # seconds, monotonic
     roles: Mapping[str, RoleInfo]
     problems: Sequence[Problem] = ()
@@ -32,7 +31,7 @@ class Observation(DataStruct, frozen=True):
     unmanaged: Collection[str] = ()  # nodes
 
 
-class Trouble(DataStruct, frozen=True):
+class Trouble(msgspec.Struct, frozen=True):
     """Something that holds up a rollout, or ends it. The output of `processes` explains it; `""` stands for all."""
 
     role: str

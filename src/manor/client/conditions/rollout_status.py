@@ -5,16 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 
-from manor.config.structs import DataStruct
 from manor.model.responses import Kind, Problem, RoleInfo
 
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 PROBLEMS_MAX: Final = 10
 
 
-class Progress(DataStruct, frozen=True):
+class Progress(Struct, frozen=True):
     text: str
     percent: int | None = None
     done: bool = False

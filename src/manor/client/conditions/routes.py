@@ -14,7 +14,7 @@ import msgspec
 from manor.client.conditions.ingress import CONFIRMED_WITHIN_S, has_routes_applied, is_stuck
 from manor.client.conditions.service_routing import RoutingApplied
 from manor.client.conditions.target_ports import ClosedTarget, TargetsOpen
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.features import Feature, has_feature
@@ -66,7 +66,7 @@ class RoutesServed:
         self._routing = RoutingApplied({route.service for route in routes})
         self._targets: TargetsOpen | None = None
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[RouteReport]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[RouteReport]:
         if self._survey is None:
             survey = _survey(self._routes, snapshot.schedule, snapshot.brief_nodes)
             snapshot.require_leader()

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import awaited_start, changing_nodes, combine, is_stuck, settles_within_s
 from manor.client.conditions.settling import StateAges
-from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import EVERY_S, Done, Failed, Outcome, Waiting
 from manor.model.rules.starts import STARTED_AFTER_MS
 from manor.model.views.services import ServiceStatus, role_state
@@ -29,7 +29,7 @@ class DependenciesUp:
     warnings: list[str] = field(default_factory=list, init=False)
     _ages: StateAges = field(default_factory=StateAges, init=False)
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[None]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[None]:
         view = snapshot.view
         snapshot.require_leader()
         services = view.services(self.project)
@@ -57,7 +57,7 @@ class DependenciesUp:
             progress=names,
         )
 
-    def _has_had_its_time(self, snapshot: Snapshot, service: ServiceStatus) -> bool:
+    def _has_had_its_time(self, snapshot: ClusterSnapshot, service: ServiceStatus) -> bool:
         starting = [instance for instance in service.instances if instance.state == "starting"]
         keys = [self._ages.observe_instance(snapshot.view, instance, snapshot.now) for instance in starting]
         ages_s = [self._ages.seconds(key, snapshot.now) for key in keys]
@@ -68,7 +68,7 @@ def _remedy(project: str, service: str) -> str:
     return f"see `manor logs {project}/{service}`, or add --no-deps"
 
 
-def setup_finished(project: str, version: str | None, snapshot: Snapshot) -> Outcome[None]:
+def setup_finished(project: str, version: str | None, snapshot: ClusterSnapshot) -> Outcome[None]:
     """The release is in force, and the jobs that it starts with have succeeded."""
     view = snapshot.view
     state = role_state(view.schedule, project)
@@ -94,7 +94,7 @@ def setup_finished(project: str, version: str | None, snapshot: Snapshot) -> Out
     )
 
 
-def volumes_pinned(project: str, volumes: Collection[str], snapshot: Snapshot) -> Outcome[ClusterView]:
+def volumes_pinned(project: str, volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[ClusterView]:
     """A majority has stored the node of each volume."""
     view = snapshot.view
     for volume in volumes:
@@ -104,7 +104,7 @@ def volumes_pinned(project: str, volumes: Collection[str], snapshot: Snapshot) -
     return Done(view)
 
 
-def run_ended(project: str, job: str, run_id: str, snapshot: Snapshot, *, was_paused: bool) -> Outcome[None]:
+def run_ended(project: str, job: str, run_id: str, snapshot: ClusterSnapshot, *, was_paused: bool) -> Outcome[None]:
     """Another run of the job has ended, and the job has been neither stopped nor removed meanwhile."""
     state = role_state(snapshot.schedule, project)
     if state is None or state.removed is not None:

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.responses import NodeInfo
@@ -26,7 +26,7 @@ class RoutingApplied(msgspec.Struct):
     _began_at: float | None = None
     _generation: int | None = None  # later ones are other changes
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[str]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[str]]:
         if self._began_at is None:
             self._began_at = snapshot.now
         waited_s = snapshot.now - self._began_at

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from manor.client.conditions.reports import require_reports, unreported_nodes
 from manor.client.conditions.settling import StateAges
-from manor.client.snapshot import ClusterView, Snapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import NodeInfo, RoleInfo
@@ -68,7 +68,7 @@ class ServicesSettled(msgspec.Struct):
     _ages: StateAges = msgspec.field(default_factory=StateAges)
     _loops: dict[tuple[str, str], int] = {}  # restarts when first seen in one
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[ServiceStatus]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[ServiceStatus]]:
         view = snapshot.view
         snapshot.require_leader()
         deployed = view.services(self.project) if self.project in view.projects else {}
@@ -93,7 +93,7 @@ class ServicesSettled(msgspec.Struct):
     def _has_count(self, service: ServiceStatus) -> bool:
         return service.manual_count == self.counts.get(service.service, service.manual_count)
 
-    def _has_failed(self, snapshot: Snapshot, service: ServiceStatus) -> bool:
+    def _has_failed(self, snapshot: ClusterSnapshot, service: ServiceStatus) -> bool:
         may_be_outdated = service.service not in self.counts and snapshot.waited_s < SCHEDULED_WITHIN_S
         if may_be_outdated or not self._has_count(service):
             return False
@@ -104,7 +104,7 @@ class ServicesSettled(msgspec.Struct):
         )
         return has_crashed_again or is_stuck(service, snapshot.waited_s)
 
-    def _awaited(self, snapshot: Snapshot, service: ServiceStatus) -> Waiting | None:
+    def _awaited(self, snapshot: ClusterSnapshot, service: ServiceStatus) -> Waiting | None:
         view = snapshot.view
         name = service.service
         if not self._has_count(service):
@@ -126,7 +126,7 @@ class ServicesSettled(msgspec.Struct):
         return Waiting(f"{name} to stay up", unproven) if unproven else None
 
 
-def restarted(project: str, service: str, snapshot: Snapshot) -> Outcome[None]:
+def restarted(project: str, service: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """The restart that the leader has accepted is over."""
     role = snapshot.roles.get(project)
     snapshot.require_leader()
@@ -159,7 +159,7 @@ def restarted(project: str, service: str, snapshot: Snapshot) -> Outcome[None]:
     )
 
 
-def project_stopped(project: str, snapshot: Snapshot) -> Outcome[None]:
+def project_stopped(project: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Nothing of a removed project runs on a node that is not dead."""
     view = snapshot.view
     snapshot.require_leader()

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
@@ -18,11 +18,11 @@ _TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to sto
 _SEE_STATUS: Final = "see `manor storage status`"
 
 
-def storage_of(snapshot: Snapshot) -> StorageOverview:
+def storage_of(snapshot: ClusterSnapshot) -> StorageOverview:
     return describe_storage(snapshot.schedule, snapshot.brief_nodes)
 
 
-def storage_reported(nodes: Collection[str], snapshot: Snapshot) -> Outcome[int]:
+def storage_reported(nodes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[int]:
     """Wait until Ceph runs, and these nodes can attach volumes. Return the pool's capacity."""
     storage = storage_of(snapshot)
     pool = storage.pool
@@ -32,7 +32,7 @@ def storage_reported(nodes: Collection[str], snapshot: Snapshot) -> Outcome[int]
     return Done(pool.capacity)
 
 
-def images_unlisted(is_deleted: Callable[[str], bool], snapshot: Snapshot) -> Outcome[None]:
+def images_unlisted(is_deleted: Callable[[str], bool], snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes the time to stop reporting the deleted RBD images."""
     storage = storage_of(snapshot)
     listed = [] if storage.pool is None else list(filter(is_deleted, storage.pool.images))
@@ -41,7 +41,7 @@ def images_unlisted(is_deleted: Callable[[str], bool], snapshot: Snapshot) -> Ou
     return Done(None)
 
 
-def attachment_failed(key: str, snapshot: Snapshot) -> Outcome[ReplicatedVolume]:
+def attachment_failed(key: str, snapshot: ClusterSnapshot) -> Outcome[ReplicatedVolume]:
     """Return a volume that its node fails to attach, although Ceph works. Fail in any other case."""
     storage = storage_of(snapshot)
     volume = next((volume for volume in storage.volumes if volume.name == key and volume.image), None)
@@ -72,7 +72,7 @@ class VolumesArrived(msgspec.Struct):
     _failing_s: float = 0.0
     _failed_at: float | None = None  # the time of the last snapshot, if it had an error
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[ReplicatedVolume]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[ReplicatedVolume]]:
         volumes = [volume for volume in storage_of(snapshot).volumes if volume.name in self.keys]
         waiting = [volume for volume in volumes if not self._has_arrived(volume)]
         if not waiting:
@@ -90,7 +90,7 @@ class VolumesArrived(msgspec.Struct):
         nodes = [self.target or volume.node for volume in waiting]
         return Waiting(names, nodes, is_shown=all(volume.pending for volume in waiting))
 
-    def describe_activities(self, snapshot: Snapshot) -> list[str]:
+    def describe_activities(self, snapshot: ClusterSnapshot) -> list[str]:
         """Return what happens to the volumes that are awaited."""
         volumes = storage_of(snapshot).volumes
         waiting = [volume for volume in volumes if volume.name in self.keys and not self._has_arrived(volume)]

@@ -13,9 +13,8 @@ from typing import Final
 
 import msgspec
 
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
-from manor.config.structs import DataStruct
 from manor.model.ingress.routes import Route, required_ports
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
 from manor.model.responses import OpenPorts
@@ -26,7 +25,7 @@ _OPTIONAL_WITHIN_S: Final = 3.0
 _SAMPLE_SIZE: Final = 3  # instances of a service; each further node would cost a request
 
 
-class ClosedTarget(DataStruct, frozen=True):
+class ClosedTarget(msgspec.Struct, frozen=True):
     """A route whose target port is closed in `instances`. `is_essential`: the service is of no use without it."""
 
     route: Route
@@ -63,7 +62,7 @@ class TargetsOpen(msgspec.Struct):
     nodes: Collection[str]
     _began_at: float | None = None
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[ClosedTarget]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[ClosedTarget]]:
         if self._began_at is None:
             self._began_at = snapshot.now
         open_ports, hosts = self._sample(snapshot)
@@ -75,7 +74,7 @@ class TargetsOpen(msgspec.Struct):
         route = max(awaited, key=lambda target: target.patience_s).route
         return Waiting(f"{route.service} to open port {route.target}", hosts[route.service])
 
-    def _sample(self, snapshot: Snapshot) -> tuple[dict[str, list[OpenPorts]], dict[str, set[str]]]:
+    def _sample(self, snapshot: ClusterSnapshot) -> tuple[dict[str, list[OpenPorts]], dict[str, set[str]]]:
         """Return, for each service, the open ports of some of its ready instances, and the nodes of those."""
         services = {route.service for route in self.routes}
         placed: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)  # role and node -> instance -> service

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import RoleInfo
@@ -21,7 +21,7 @@ SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then t
 UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
 
 
-def release_listed(project: str, version: str, snapshot: Snapshot) -> Outcome[RoleInfo]:
+def release_listed(project: str, version: str, snapshot: ClusterSnapshot) -> Outcome[RoleInfo]:
     """The scheduler has seen a release that was just published."""
     role = snapshot.roles.get(project) or RoleInfo()
     listed = [*role.versions, *role.bad_versions]
@@ -30,7 +30,7 @@ def release_listed(project: str, version: str, snapshot: Snapshot) -> Outcome[Ro
     return Done(role)
 
 
-def other_update_over(project: str, version: str, source: str | None, snapshot: Snapshot) -> Outcome[RoleInfo]:
+def other_update_over(project: str, version: str, source: str | None, snapshot: ClusterSnapshot) -> Outcome[RoleInfo]:
     """No update to another version than this goes forward. `source` ran when the wait began."""
     role = snapshot.roles.get(project)
     snapshot.require_leader()
@@ -51,7 +51,7 @@ def other_update_over(project: str, version: str, source: str | None, snapshot: 
     return Waiting(f"the update to {target} to finish", remedy=remedy, within_s=UPDATE_WITHIN_S, progress=target)
 
 
-def empty_starts_allowed(project: str, services: Collection[str], snapshot: Snapshot) -> Outcome[None]:
+def empty_starts_allowed(project: str, services: Collection[str], snapshot: ClusterSnapshot) -> Outcome[None]:
     """No node still refuses to start one of these services for lack of its data."""
     view = snapshot.view
     for service in services:
@@ -63,7 +63,7 @@ def empty_starts_allowed(project: str, services: Collection[str], snapshot: Snap
     return Done(None)
 
 
-def slot_in_force(project: str, version: str, snapshot: Snapshot) -> Outcome[Slot | None]:
+def slot_in_force(project: str, version: str, snapshot: ClusterSnapshot) -> Outcome[Slot | None]:
     """The queried node's schedule has caught up with an update that the leader has finished. Done with its slot."""
     state = role_state(snapshot.schedule, project)
     if state is None:
@@ -83,7 +83,7 @@ class MigrationsOver(msgspec.Struct):
     jobs: Collection[str]
     _has_begun: bool = False
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[tuple[RoleInfo, bool] | None]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[tuple[RoleInfo, bool] | None]:
         view = snapshot.view
         snapshot.require_leader()
         role = view.projects.get(self.project)

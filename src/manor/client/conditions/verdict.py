@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from manor.client.conditions.rollout_status import is_rolling_back
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import ROLLED_BACK_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.config.errors import visible
@@ -20,7 +20,7 @@ from manor.model.views.releases import ReleaseInfo
 _FAILURES: Final = (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
 
 
-def fetch_releases(agent: Client | Snapshot, role: str) -> list[ReleaseInfo] | None:
+def fetch_releases(agent: Client | ClusterSnapshot, role: str) -> list[ReleaseInfo] | None:
     """Return a role's release history, or None if the role is unknown or the node is too old to keep one."""
     try:
         releases: list[ReleaseInfo] = agent.get(f"/v1/releases/{role}/history", list[ReleaseInfo])
@@ -37,7 +37,7 @@ class NotWorse(msgspec.Struct, frozen=True):
     project: str
     version: str
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[str]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[str]]:
         role = snapshot.roles.get(self.project) or RoleInfo()
         if self.version in role.failed_versions:
             return _await_rollback(self.project, self.version, role)
@@ -59,7 +59,7 @@ class Judged(msgspec.Struct, frozen=True):
     watch_s: float | None = None  # how long to observe a first release, which has nothing to be compared with
     watched_since: float = 0.0
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[list[str]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[str]]:
         project = self.project
         version = self.version
         role = snapshot.roles.get(project) or RoleInfo()
@@ -87,7 +87,7 @@ class Judged(msgspec.Struct, frozen=True):
             )
         return _conclude(project, verdict, failures)
 
-    def _find_verdict(self, snapshot: Snapshot, role: RoleInfo) -> Verdict | None:
+    def _find_verdict(self, snapshot: ClusterSnapshot, role: RoleInfo) -> Verdict | None:
         """Return the verdict, also if that on a later release has displaced it."""
         if role.verdict is not None and role.verdict.version == self.version:
             return role.verdict

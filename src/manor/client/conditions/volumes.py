@@ -8,7 +8,7 @@ from typing import Final
 
 from manor.client.conditions.nodes import due_to_report
 from manor.client.conditions.reports import is_silent, require_reports
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S, RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.responses import NodeInfo
@@ -41,7 +41,7 @@ def awaited_locks(id: str, nodes: Mapping[str, NodeInfo]) -> Iterator[Waiting]:
 
 
 def participants_report(
-    steps: Collection[Step], backup_nodes: Collection[str], snapshot: Snapshot
+    steps: Collection[Step], backup_nodes: Collection[str], snapshot: ClusterSnapshot
 ) -> Outcome[dict[str, NodeInfo]]:
     """Wait for the nodes that have or get a volume of these steps, or its backup. Return all nodes.
 
@@ -66,7 +66,7 @@ class OperationEnded:
     id: str
     _seen_at_s: float = field(default=0.0, init=False)
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[Operation]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[Operation]:
         operation = read_operations(snapshot.schedule).get(self.id)
         if operation is None and snapshot.waited_s - self._seen_at_s >= RESTART_WITHIN_S:
             return Failed("the leader no longer knows the operation; see `manor volumes`, and repeat the command")
@@ -78,7 +78,7 @@ class OperationEnded:
         return Waiting(f"{', '.join(operation.volumes)}: {describe_phase(operation)}", operation.nodes, is_shown=True)
 
 
-def services_stopped(keys: Collection[str], lock_id: str, snapshot: Snapshot) -> Outcome[None]:
+def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Wait until each volume has this lock, and the leader has seen its services exit."""
     pins = read_pins(snapshot.schedule)
     locks = {key: pin.lock for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id}
@@ -93,12 +93,12 @@ def services_stopped(keys: Collection[str], lock_id: str, snapshot: Snapshot) ->
     return Waiting(f"the services of {', '.join(in_use)} to stop", nodes, remedy=remedy)
 
 
-def volume_pinned(key: str, node: str, snapshot: Snapshot) -> Outcome[VolumePin]:
+def volume_pinned(key: str, node: str, snapshot: ClusterSnapshot) -> Outcome[VolumePin]:
     pin = read_pins(snapshot.schedule).get(key)
     return Waiting(f"a report of {key}", [node], remedy="see `manor status`") if pin is None else Done(pin)
 
 
-def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot: Snapshot) -> Outcome[None]:
+def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes that have deleted their copy the time to report that."""
     volume = take_inventory(snapshot.schedule, snapshot.nodes).volumes.get(key)
     if volume is None:
@@ -110,7 +110,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
     return Done(None)
 
 
-def backups_listed(taken: Mapping[str, int], snapshot: Snapshot) -> Outcome[None]:
+def backups_listed(taken: Mapping[str, int], snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes the time to report the backups of these times, by volume. An older node never does."""
     pins = read_pins(snapshot.schedule)
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.compose.parser import schema
@@ -23,7 +24,6 @@ from manor.config.dialect import Dialect
 from manor.config.errors import ManorError, Position, shortened
 from manor.config.files import read_input
 from manor.config.problem_log import NodeBudget, ParseAborted, Report
-from manor.config.structs import DataStruct
 from manor.config.yaml_tree import compose
 
 FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
@@ -41,7 +41,7 @@ class NoComposeFile(ManorError):
     exit_status = 2
 
 
-class Selection(DataStruct, frozen=True, kw_only=True):
+class Selection(Struct, frozen=True, kw_only=True):
     """The command-line options that choose a project's files and services."""
 
     files: Sequence[Path] = ()

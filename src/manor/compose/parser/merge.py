@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Any, Final
 
+from msgspec import Struct
+
 from manor.compose.parser.model import UserMap
-from manor.config.structs import DataStruct
 
 RESET: Final = object()  # `!reset`: removes the earlier value
 
 _COMMANDS: Final = ("command", "entrypoint", "test", "before-deploy", "restore")  # the last two are in `x-manor`
 
 
-class Override(DataStruct, frozen=True):
+class Override(Struct, frozen=True):
     """`!override`: replaces the earlier value instead of merging with it."""
 
     value: Any

@@ -12,7 +12,6 @@ import msgspec
 from manor.compose.parser.variable_usage import VariableUsage
 from manor.compose.spec import ProjectSpec, project_spec
 from manor.config.errors import ConfigError, Position, Problem
-from manor.config.structs import DataStruct
 
 PROBLEMS_MAX: Final = 200
 
@@ -72,7 +71,7 @@ class Diagnostics:
             raise ConfigError(sorted(self.errors, key=lambda problem: problem.at))
 
 
-class Project(DataStruct, frozen=True, dict=True):
+class Project(msgspec.Struct, frozen=True, dict=True):
     """A project with its files merged and its variables, paths, profiles and defaults resolved."""
 
     name: str

@@ -24,13 +24,12 @@ from manor.config.expansion import ExpansionBudget
 from manor.config.nodes import Broken, Mapping, Node, Scalar, Sequence, untagged
 from manor.config.plain_data import BOOLEANS, core_value
 from manor.config.read_context import found, shown_tag
-from manor.config.structs import DataStruct
 
 INVALID: Final = object()
 ITEMS_MAX: Final = 70_000  # in one list, with port ranges expanded
 
 
-class Scope(DataStruct, frozen=True):
+class Scope(msgspec.Struct, frozen=True):
     """What a file's values are resolved against."""
 
     directory: Path

@@ -6,15 +6,16 @@ import os
 from collections.abc import Container
 from pathlib import Path
 
+from msgspec import Struct
+
 from manor.compose.parser.loader import Selection, find_files, load_project
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import ManorError, visible
-from manor.config.structs import DataStruct
 from manor.deployment.options import DeployOptions
 
 
-class SharedSecrets(DataStruct, frozen=True, kw_only=True):
+class SharedSecrets(Struct, frozen=True, kw_only=True):
     message: str
     is_hazard: bool  # otherwise only a warning: this may be the project's only environment
 

@@ -10,7 +10,7 @@ from manor.client import changes
 from manor.client.conditions.progress_rows import Row
 from manor.client.conditions.reports import unmanaged_nodes
 from manor.client.conditions.rollout import Observation, Rollout, Trouble
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import LEADER_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, now
 from manor.config.errors import visible
@@ -52,7 +52,7 @@ class _Follower:
         self._listed = Observation(-math.inf, {})  # the last one with instances
         self._since_ms = int(1000 * (cluster_time() - STARTED_WITHIN_S))
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[dict[str, str]]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[dict[str, str]]:
         seen = self._observe(snapshot)
         events = self._rollout.observe(seen)
         for name in self._rollout.results:
@@ -71,7 +71,7 @@ class _Follower:
             return Waiting(f"the rollout of {', '.join(self._rollout.left)}", is_shown=True)
         return Done(self._rollout.results)
 
-    def _observe(self, snapshot: Snapshot) -> Observation:
+    def _observe(self, snapshot: ClusterSnapshot) -> Observation:
         roles = {name: role for name, role in snapshot.roles.items() if name in self._targets}
         problems = snapshot.problems
         snapshot.require_leader()
@@ -97,7 +97,7 @@ class _Follower:
         return f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
 
 
-def _list_instances(snapshot: Snapshot) -> list[InstanceInfo]:
+def _list_instances(snapshot: ClusterSnapshot) -> list[InstanceInfo]:
     try:
         return snapshot.instances
     except Refused as error:

@@ -18,7 +18,7 @@ from manor.client.conditions.ingress import (
 from manor.client.conditions.ingress import has_routes_applied as has_routes_applied
 from manor.client.conditions.ingress import is_stuck as is_stuck
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Outcome, to_stderr
 from manor.config.errors import visible
@@ -63,7 +63,7 @@ def describe_unknown(error: ClientError) -> str:
     return f"cannot tell whether the ports and domains are served: {error}; see `manor status`"
 
 
-def _wait(agent: Client, condition: Callable[[Snapshot], Outcome[T]]) -> T:
+def _wait(agent: Client, condition: Callable[[ClusterSnapshot], Outcome[T]]) -> T:
     return Connection(agent).wait(
         condition, within_s=math.inf, every_s=FAST_POLL_S, unknown_within_s=CONFIRMED_WITHIN_S
     )

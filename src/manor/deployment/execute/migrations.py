@@ -7,7 +7,7 @@ from typing import Final
 
 from manor.client import changes
 from manor.client.conditions.updates import UPDATE_WITHIN_S, MigrationsOver
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.config.errors import visible
@@ -25,7 +25,7 @@ _CLOCK_SKEW_MS: Final = 5_000
 def start_migrations(session: Session, project: str, version: str) -> None:
     """Have the leader run them, once no update is under way. Raises DeployFailed."""
 
-    def try_to_start(snapshot: Snapshot) -> Outcome[None]:
+    def try_to_start(snapshot: ClusterSnapshot) -> Outcome[None]:
         update = snapshot.roles.get(project, RoleInfo()).update
         try:
             with changes.attempt(project, f"the migrations of {project} continue; deploy again to follow them"):

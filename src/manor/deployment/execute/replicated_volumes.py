@@ -14,7 +14,7 @@ from manor.client.conditions.storage import (
     storage_of,
 )
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
@@ -29,7 +29,7 @@ def fetch_storage(agent: Client) -> StorageOverview:
     return _observe(Connection(agent), storage_of)
 
 
-def _observe(connection: Connection, read: Callable[[Snapshot], T]) -> T:
+def _observe(connection: Connection, read: Callable[[ClusterSnapshot], T]) -> T:
     """Read a snapshot, once the node has a schedule. It has none for a moment after its setup."""
     return connection.wait(lambda snapshot: Done(read(snapshot)), within_s=0, needs_leader=False)
 
@@ -57,7 +57,7 @@ def wait_for_volumes(
     have_arrived = VolumesArrived(keys, target)
     announced = set[str]()
 
-    def check(snapshot: Snapshot) -> Outcome[list[ReplicatedVolume]]:
+    def check(snapshot: ClusterSnapshot) -> Outcome[list[ReplicatedVolume]]:
         texts = have_arrived.describe_activities(snapshot)
         snapshot.require_leader()
         for text in [text for text in texts if text not in announced]:

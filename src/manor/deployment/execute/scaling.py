@@ -8,7 +8,7 @@ from typing import Final
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot, schedule_of
+from manor.client.snapshot import ClusterSnapshot, schedule_of
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.deployment.execute.updates import send_action
 from manor.deployment.node_features import nodes_without
@@ -26,7 +26,7 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
     The scheduler would skip them, and never moves an instance later.
     """
 
-    def images_fetched(snapshot: Snapshot) -> Outcome[None]:
+    def images_fetched(snapshot: ClusterSnapshot) -> Outcome[None]:
         lacking = nodes_without_images(snapshot.view, project, counts)
         return Waiting("the image", lacking) if lacking else Done(None)
 

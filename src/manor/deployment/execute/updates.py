@@ -13,7 +13,7 @@ from manor.client import changes
 from manor.client.conditions.services import restarted
 from manor.client.conditions.updates import empty_starts_allowed, other_update_over, release_listed
 from manor.client.connection import Connection, act
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting
 from manor.delivery.progress import Display
@@ -41,7 +41,7 @@ class _UpdateStart(msgspec.Struct):
     allow_empty: Sequence[str] = ()
     _idle_refusal: str | None = None  # the last one, unless an update explains it
 
-    def __call__(self, snapshot: Snapshot) -> Outcome[None]:
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[None]:
         turn = other_update_over(self.release.name, self.release.version, self.source, snapshot)
         if not isinstance(turn, Done):
             self._idle_refusal = None

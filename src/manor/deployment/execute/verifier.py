@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
-from manor.client.snapshot import Snapshot
+from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
 from manor.config.errors import ManorError, visible
@@ -137,7 +137,7 @@ def settled_services(agent: Client, goal: Goal, say: Say = to_stderr) -> Iterabl
         return []
     settled = ServicesSettled(goal.project, goal.counts, goal.ready)
 
-    def check(snapshot: Snapshot) -> Outcome[list[ServiceStatus]]:
+    def check(snapshot: ClusterSnapshot) -> Outcome[list[ServiceStatus]]:
         if goal.kill is not None and goal.project in snapshot.view.projects:
             for name in goal.counts:
                 goal.kill(snapshot.view, name)

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.deployment.services import ClusterView
 from manor.model.ingress.routes import Route
 
 DATA_IN_PLACE: Final = "the data is in place"
 
 
-class Goal(DataStruct, frozen=True, kw_only=True):
+class Goal(Struct, frozen=True, kw_only=True):
     """What must hold for one project after a change."""
 
     project: str

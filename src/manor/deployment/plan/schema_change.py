@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from manor.client.connection import Connection, act
-from manor.client.snapshot import Snapshot, schedule_of
+from manor.client.snapshot import ClusterSnapshot, schedule_of
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Done, Outcome, WaitFailed, Waiting
 from manor.http.client import Client, ClientError
@@ -54,7 +54,7 @@ def _observe(agent: Client, project: str, last_id: str) -> DataObservation:
     return DataObservation(unobserved="the nodes did not take a fingerprint in time")
 
 
-def _observed(project: str, last_id: str, snapshot: Snapshot) -> Outcome[DataObservation]:
+def _observed(project: str, last_id: str, snapshot: ClusterSnapshot) -> Outcome[DataObservation]:
     state = role_state(snapshot.schedule, project)
     if state is None or state.data_check is None or state.data_check.latest.id == last_id:
         return Waiting("the fingerprint of the data")

@@ -10,9 +10,8 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
-
-from manor.config.structs import DataStruct
 
 SCRIPT_BYTES_MAX: Final = 64 * 1024
 SHELLS: Final = ("sh", "bash", "dash", "ash")
@@ -27,7 +26,7 @@ _WRAPPERS_WITH_USER: Final = ("gosu", "su-exec", "setuidgid", "runuser")
 _ASSIGNMENT: Final = re.compile(r"(\w+)=(.*)")
 
 
-class Command(DataStruct, frozen=True):
+class Command(Struct, frozen=True):
     words: Sequence[str]
     environ: Mapping[str, str]
     workdir: str

@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from manor.config.structs import DataStruct
 from manor.lithos.databases.commands import Command, ReadScript, commands_run_by
 from manor.lithos.databases.redis_settings import loaded_path
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
@@ -19,7 +19,7 @@ _BY_PROGRAM: Final = {program: server for server in SERVERS for program in (*ser
 _WITHOUT_DATA: Final = frozenset({"--version", "-V", "--help", "--describe-config", "--sentinel"})
 
 
-class Database(DataStruct, frozen=True):
+class Database(Struct, frozen=True):
     """A server's data directory, which is `below` a container's mount point."""
 
     server: Engine

@@ -10,7 +10,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Final
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.kernel.id_map import IdMap, to_outside
 from manor.lithos.formats.container import ContainerConfig, DataVolume, Persistent, Probe, Volume, capability_names
 from manor.lithos.formats.field_types import InstanceName, OptionPath
@@ -34,7 +35,7 @@ class SourceFile(Enum):
     CONTAINER = "container"
 
 
-class Finding(DataStruct, frozen=True):
+class Finding(Struct, frozen=True):
     """An error, or with `warning` something a person should know."""
 
     file: SourceFile
@@ -66,7 +67,7 @@ def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
 # --- instances --------------------------------------------------------------------------------------------------------
 
 
-class Identity(DataStruct, frozen=True):
+class Identity(Struct, frozen=True):
     """Ids as seen inside; empty maps mean that no user namespace is used."""
 
     uid: int
@@ -81,7 +82,7 @@ class Identity(DataStruct, frozen=True):
         return uid, to_outside(self.gid_map, self.gid) if self.gid_map else self.gid
 
 
-class Address(DataStruct, frozen=True, order=True):
+class Address(Struct, frozen=True, order=True):
     """What identifies a shared socket on the host."""
 
     host: str
@@ -98,7 +99,7 @@ class Address(DataStruct, frozen=True, order=True):
         return cls(str(ipaddress.ip_address(host.strip("[]"))), int(port))
 
 
-class Port(DataStruct, frozen=True, kw_only=True):
+class Port(Struct, frozen=True, kw_only=True):
     """A socket one instance gets at `fd`."""
 
     address: Address
@@ -112,7 +113,7 @@ class Port(DataStruct, frozen=True, kw_only=True):
         return not self.reuse_port
 
 
-class HostPath(DataStruct, frozen=True, kw_only=True):
+class HostPath(Struct, frozen=True, kw_only=True):
     """A path on the host. `beneath` is looked up below `base` without following any symbolic link."""
 
     base: str
@@ -123,7 +124,7 @@ class HostPath(DataStruct, frozen=True, kw_only=True):
         return f"{self.base.rstrip('/')}/{self.beneath}" if self.beneath else self.base
 
 
-class PlannedVolume(DataStruct, frozen=True, kw_only=True):
+class PlannedVolume(Struct, frozen=True, kw_only=True):
     """One volume of one instance. host is for !Readonly and !Persistent; owner is in ids of the host."""
 
     mount_point: str
@@ -132,7 +133,7 @@ class PlannedVolume(DataStruct, frozen=True, kw_only=True):
     owner: tuple[int, int] = (0, 0)
 
 
-class ResolvedProbe(DataStruct, frozen=True, kw_only=True):
+class ResolvedProbe(Struct, frozen=True, kw_only=True):
     """A probe with its variables filled in. port is for tcp and http."""
 
     probe: Probe
@@ -140,7 +141,7 @@ class ResolvedProbe(DataStruct, frozen=True, kw_only=True):
     interval_s: float
 
 
-class Instance(DataStruct, frozen=True, kw_only=True):
+class Instance(Struct, frozen=True, kw_only=True):
     """A validated instance with its variables substituted.
 
     Attributes:
@@ -219,7 +220,7 @@ def start_line(name: str, command: Sequence[str]) -> str:
 # --- the whole machine ------------------------------------------------------------------------------------------------
 
 
-class Broken(DataStruct, frozen=True):
+class Broken(Struct, frozen=True):
     """A configured instance that failed validation. Its running container, if any, is left alone."""
 
     image: str
@@ -227,7 +228,7 @@ class Broken(DataStruct, frozen=True):
     reason: str
 
 
-class DesiredState(DataStruct, frozen=True, kw_only=True):
+class DesiredState(Struct, frozen=True, kw_only=True):
     """A snapshot of this machine's desired state, from its config files.
 
     Attributes:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Problem
 from manor.volumes.pin import excluded_volumes, read_pins
 
 
-def check_backups(snapshot: Snapshot) -> Iterator[Problem]:
+def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
     reports = [node.report for node in snapshot.nodes.values() if node.report is not None and node.state == "alive"]
     expected_since = max((report.backups.expected_since for report in reports if report.backups), default=0)
     if not expected_since or snapshot.schedule is None:

@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, Problem
 
 EXPIRY_WARNING_MS: Final = 30 * 86_400_000
 
 
-def check_certificates(snapshot: Snapshot) -> Iterator[Problem]:
+def check_certificates(snapshot: HealthSnapshot) -> Iterator[Problem]:
     for certificate in snapshot.certificates:
         if certificate.role is None:  # added, but not in use
             continue

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 from manor.model.clock_skew import describe_span, usual_offset_ms
 from manor.model.health.node_checks import CLOCK_CRITICAL_S, CLOCK_SKEW_S
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 
 
-def check_clocks(snapshot: Snapshot) -> Iterator[Problem]:
+def check_clocks(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield a problem if clocks differ from the cluster's median. A follower knows only its own and the leader's."""
     offsets = _offsets_ms(snapshot)
     if not offsets:
@@ -39,7 +39,7 @@ def check_clocks(snapshot: Snapshot) -> Iterator[Problem]:
     )
 
 
-def _offsets_ms(snapshot: Snapshot) -> dict[str, int]:
+def _offsets_ms(snapshot: HealthSnapshot) -> dict[str, int]:
     """Return how far each living node's clock is ahead of the leader's. An older node may show it only in metrics."""
     alive = {host: node for host, node in snapshot.nodes.items() if node.state == "alive"}
     known = snapshot.clock_offsets_ms

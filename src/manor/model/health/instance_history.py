@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping, MutableMapping
 from itertools import pairwise
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from manor.config.structs import DataStruct
 from manor.model.reports import Instance
 from manor.model.responses import InstanceInfo
 from manor.model.views.listings import with_report
@@ -23,7 +23,7 @@ STABLE_AFTER_MS: Final = 20_000
 _AHEAD_MAX_MS: Final = 60_000
 
 
-class Track(DataStruct, frozen=True):
+class Track(Struct, frozen=True):
     version: str
     restarts: int
     restarted_at: tuple[int, ...]  # the last LOOP_RESTARTS

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.network.status import ClosedPort, NetworkStatus
 from manor.model.responses import Kind, Problem
 
 
-def check_networks(snapshot: Snapshot) -> Iterator[Problem]:
+def check_networks(snapshot: HealthSnapshot) -> Iterator[Problem]:
     networks = {
         host: node.report.network
         for host, node in snapshot.nodes.items()
@@ -21,7 +21,7 @@ def check_networks(snapshot: Snapshot) -> Iterator[Problem]:
     yield from _closed_ports(snapshot, networks)
 
 
-def _broken(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
+def _broken(snapshot: HealthSnapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
     """Yield a problem if the service network fails on any node.
 
     A peer that is down, or too old to report on its network, is not expected to respond.
@@ -41,7 +41,7 @@ def _broken(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterat
         )
 
 
-def _closed_ports(snapshot: Snapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
+def _closed_ports(snapshot: HealthSnapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
     by_port: dict[str, dict[str, ClosedPort]] = defaultdict(dict)
     for host, network in networks.items():
         for closed in network.closed_ports:

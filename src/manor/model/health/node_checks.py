@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.limits import SCHEDULE_AWAITED_S
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
@@ -31,7 +31,7 @@ _RESOURCES: Final = (
 )
 
 
-def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
+def check_cluster(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield what any node can tell, with or without a leader."""
     status, partition = snapshot.status, snapshot.status.partition
     if status.leader is None:
@@ -84,22 +84,22 @@ def check_cluster(snapshot: Snapshot) -> Iterator[Problem]:
     yield from _daemon_errors(snapshot)
 
 
-def check_nodes(snapshot: Snapshot) -> Iterator[Problem]:
+def check_nodes(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield what only the leader can tell."""
     for check in (_liveness, _missing_data, _resources, _drained, _versions):
         yield from check(snapshot)
 
 
-def _in_state(snapshot: Snapshot, state: str) -> list[str]:
+def _in_state(snapshot: HealthSnapshot, state: str) -> list[str]:
     return sorted(host for host, node in snapshot.nodes.items() if node.state == state)
 
 
-def _hostnames(snapshot: Snapshot, cantal_names: Iterable[str]) -> list[str]:
+def _hostnames(snapshot: HealthSnapshot, cantal_names: Iterable[str]) -> list[str]:
     by_name = {node.name: host for host, node in snapshot.nodes.items()}
     return [by_name.get(name, name) for name in cantal_names]
 
 
-def _awaiting_schedule(snapshot: Snapshot) -> Iterator[Problem]:
+def _awaiting_schedule(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield a problem if booted nodes hold instances back. With a leader, a short wait is part of every boot."""
     grace_ms = 0 if snapshot.status.leader is None else 1000 * SCHEDULE_AWAITED_S
     held: dict[str, list[int]] = defaultdict(list)
@@ -124,7 +124,7 @@ def _awaiting_schedule(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _daemon_errors(snapshot: Snapshot) -> Iterator[Problem]:
+def _daemon_errors(snapshot: HealthSnapshot) -> Iterator[Problem]:
     by_host = {host: snapshot.nodes[host].errors for host in _in_state(snapshot, "alive")}
     by_host[snapshot.status.hostname] = snapshot.status.errors
     by_domain: dict[str, dict[str, str]] = defaultdict(dict)
@@ -143,7 +143,7 @@ def _daemon_errors(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
+def _liveness(snapshot: HealthSnapshot) -> Iterator[Problem]:
     def silent_since(hosts: list[str]) -> int:
         return snapshot.now - max(snapshot.nodes[host].silence_ms or 0 for host in hosts)
 
@@ -173,7 +173,7 @@ def _liveness(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
+def _missing_data(snapshot: HealthSnapshot) -> Iterator[Problem]:
     alive, usage = _in_state(snapshot, "alive"), snapshot.usage
     if snapshot.schedule is None:
         yield snapshot.problem(
@@ -207,7 +207,7 @@ def _missing_data(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _resources(snapshot: Snapshot) -> Iterator[Problem]:
+def _resources(snapshot: HealthSnapshot) -> Iterator[Problem]:
     for query, kind, text, remedy in _RESOURCES:
         high = [reading for reading in snapshot.usage.readings.get(query, ()) if reading.value >= USAGE_WARNING]
         if not high:
@@ -224,7 +224,7 @@ def _resources(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _drained(snapshot: Snapshot) -> Iterator[Problem]:
+def _drained(snapshot: HealthSnapshot) -> Iterator[Problem]:
     overdue = {}
     for host in _in_state(snapshot, "alive"):
         mode, since = snapshot.nodes[host].mode, snapshot.state_time("_cluster", "modes", host, "ts")
@@ -243,7 +243,7 @@ def _drained(snapshot: Snapshot) -> Iterator[Problem]:
         )
 
 
-def _versions(snapshot: Snapshot) -> Iterator[Problem]:
+def _versions(snapshot: HealthSnapshot) -> Iterator[Problem]:
     by_version: dict[str, list[str]] = defaultdict(list)
     for host in _in_state(snapshot, "alive"):
         if (report := snapshot.nodes[host].report) is not None and report.version:

@@ -13,7 +13,7 @@ from manor.model.health.clock_checks import check_clocks
 from manor.model.health.network_checks import check_networks
 from manor.model.health.node_checks import check_cluster, check_nodes
 from manor.model.health.role_checks import check_roles
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.storage_checks import check_storage
 from manor.model.health.traffic_checks import check_traffic
 from manor.model.health.volume_checks import check_volumes
@@ -23,7 +23,7 @@ from manor.model.responses import Kind, Problem
 _ORDER: Final = {kind.value: place for place, kind in enumerate(Kind)}
 
 
-def find_problems(snapshot: Snapshot, previous: Iterable[Problem] = ()) -> list[Problem]:
+def find_problems(snapshot: HealthSnapshot, previous: Iterable[Problem] = ()) -> list[Problem]:
     """Return all problems, critical ones first. One that is also in `previous` keeps its start time."""
     found = [*check_clocks(snapshot), *check_cluster(snapshot)]
     if snapshot.from_leader:

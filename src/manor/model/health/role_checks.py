@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
@@ -28,7 +28,7 @@ VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
 }
 
 
-def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
+def check_roles(snapshot: HealthSnapshot) -> Iterator[Problem]:
     by_daemon: dict[tuple[str, str], list[InstanceInfo]] = defaultdict(list)
     for name, role in snapshot.roles.items():
         for check in (_releases, _rendering, _rolled_back, _stuck, _overdue, _jobs):
@@ -43,19 +43,19 @@ def check_roles(snapshot: Snapshot) -> Iterator[Problem]:
         yield from _availability(snapshot, name, daemon, instances)
 
 
-def _explain_command(snapshot: Snapshot, name: str) -> Sequence[str]:
+def _explain_command(snapshot: HealthSnapshot, name: str) -> Sequence[str]:
     if is_compose_project(snapshot.schedule, name):
         return "manor", "ps", "-p", name
     return "verwalter-ctl", "explain", name
 
 
-def logs_command(snapshot: Snapshot, name: str, *services: str) -> Sequence[str]:
+def logs_command(snapshot: HealthSnapshot, name: str, *services: str) -> Sequence[str]:
     if is_compose_project(snapshot.schedule, name):
         return "manor", "logs", "-p", name, *services
     return "manor", "logs", name
 
 
-def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _releases(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     for version, reason in role.bad_versions.items():
         yield snapshot.problem(
             Kind.RELEASE_UNUSABLE,
@@ -94,7 +94,7 @@ def _releases(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem
         )
 
 
-def _rendering(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _rendering(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     errors = {
         host: error or "no reason given"
         for host, error in role.failed.items()
@@ -116,7 +116,9 @@ def _rendering(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Proble
         )
 
 
-def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
+def _crash_loop(
+    snapshot: HealthSnapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]
+) -> Iterator[Problem]:
     looping = []
     restarted_at: list[int] = []
     for instance in instances:
@@ -145,7 +147,9 @@ def _crash_loop(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[
         )
 
 
-def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]) -> Iterator[Problem]:
+def _availability(
+    snapshot: HealthSnapshot, name: str, daemon: str, instances: Sequence[InstanceInfo]
+) -> Iterator[Problem]:
     """Yield a problem if instances of the daemon are not ready in time.
 
     An instance in an unknown state counts as neither up nor down: its node has a problem of its own.
@@ -182,7 +186,7 @@ def _availability(snapshot: Snapshot, name: str, daemon: str, instances: Sequenc
 
 
 def _unplaceable(
-    snapshot: Snapshot, name: str, role: RoleInfo, instances: Mapping[tuple[str, str], Sequence[InstanceInfo]]
+    snapshot: HealthSnapshot, name: str, role: RoleInfo, instances: Mapping[tuple[str, str], Sequence[InstanceInfo]]
 ) -> Iterator[Problem]:
     """Yield a problem for each daemon, but only one for those whose volumes are lost with the same node."""
     groups = defaultdict[object, list[str]](list)
@@ -208,7 +212,7 @@ def _unplaceable(
         )
 
 
-def _placement_remedy(snapshot: Snapshot, role: str) -> tuple[str, Sequence[str]]:
+def _placement_remedy(snapshot: HealthSnapshot, role: str) -> tuple[str, Sequence[str]]:
     volume_nodes = set(snapshot.roles[role].volumes.values())
     unmanaged = [host for host, node in snapshot.nodes.items() if host in volume_nodes and node.state == "unmanaged"]
     if unmanaged:
@@ -221,7 +225,7 @@ def _placement_remedy(snapshot: Snapshot, role: str) -> tuple[str, Sequence[str]
     return remedy, _explain_command(snapshot, role)
 
 
-def _volume_remedy(snapshot: Snapshot, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
+def _volume_remedy(snapshot: HealthSnapshot, waits: Sequence[VolumeWait]) -> tuple[str, Sequence[str]]:
     first = waits[0]
     sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]
     command: Sequence[str] = ("manor", "volumes")
@@ -240,7 +244,7 @@ def _volume_remedy(snapshot: Snapshot, waits: Sequence[VolumeWait]) -> tuple[str
     return " ".join(dict.fromkeys(sentences)), command
 
 
-def _lost_volumes(snapshot: Snapshot, wait: VolumeWait) -> dict[str, VolumePin]:
+def _lost_volumes(snapshot: HealthSnapshot, wait: VolumeWait) -> dict[str, VolumePin]:
     """Return the awaited volume by name, and the sandbox's others that are only on the same dead node."""
     prefix = wait.volume.partition("/")[0] + "/"
     lost = {}
@@ -251,12 +255,12 @@ def _lost_volumes(snapshot: Snapshot, wait: VolumeWait) -> dict[str, VolumePin]:
     return lost
 
 
-def _can_restore(snapshot: Snapshot, pin: VolumePin) -> bool:
+def _can_restore(snapshot: HealthSnapshot, pin: VolumePin) -> bool:
     holders = (snapshot.nodes.get(host) for backup in pin.backups for host in backup.hosts)
     return pin.has_off_site_backup or any(node is not None and node.state != "dead" for node in holders)
 
 
-def _describe_missing_backups(snapshot: Snapshot, lost: Mapping[str, VolumePin]) -> Iterator[str]:
+def _describe_missing_backups(snapshot: HealthSnapshot, lost: Mapping[str, VolumePin]) -> Iterator[str]:
     missing = []
     for volume, pin in lost.items():
         if _can_restore(snapshot, pin):
@@ -273,7 +277,7 @@ def _first_error(instances: Sequence[InstanceInfo]) -> str:
     return next((f": {instance.error}" for instance in instances if instance.error), "")
 
 
-def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _rolled_back(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     """Yield a problem for an automatic rollback, until a later update succeeds. A manual one is no problem."""
     update = role.update
     under_way = update.to if update is not None and update.direction == "backward" else None
@@ -306,11 +310,11 @@ def _rolled_back(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Prob
         )
 
 
-def _is_dismissed(snapshot: Snapshot, name: str, failed_at: int | None) -> bool:
+def _is_dismissed(snapshot: HealthSnapshot, name: str, failed_at: int | None) -> bool:
     return failed_at is not None and failed_at <= (snapshot.state_time(name, "dismissed_ts") or 0)
 
 
-def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     update = role.update
     if update is None:
         # Without instances, a first version waits for its migration or for another role.
@@ -341,7 +345,7 @@ def _stuck(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     )
 
 
-def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     update = role.update
     if update is None or not isinstance(daemon := update.overdue, str):
         return
@@ -361,7 +365,7 @@ def _overdue(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]
     )
 
 
-def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _jobs(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     for command, job in role.jobs.items():
         if isinstance(job.waits_for_node, str):
             yield _waiting_job(snapshot, name, command, job.waits_for_node)
@@ -391,7 +395,7 @@ def _jobs(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
         )
 
 
-def _unplaced_job(snapshot: Snapshot, name: str, command: str, reason: str) -> Problem:
+def _unplaced_job(snapshot: HealthSnapshot, name: str, command: str, reason: str) -> Problem:
     return snapshot.problem(
         Kind.JOB_FAILED,
         "warning",
@@ -403,7 +407,7 @@ def _unplaced_job(snapshot: Snapshot, name: str, command: str, reason: str) -> P
     )
 
 
-def _waiting_job(snapshot: Snapshot, name: str, command: str, node: str) -> Problem:
+def _waiting_job(snapshot: HealthSnapshot, name: str, command: str, node: str) -> Problem:
     return snapshot.problem(
         Kind.JOB_FAILED,
         "warning",
@@ -416,7 +420,7 @@ def _waiting_job(snapshot: Snapshot, name: str, command: str, node: str) -> Prob
     )
 
 
-def _is_removed(snapshot: Snapshot, name: str, command: str) -> bool:
+def _is_removed(snapshot: HealthSnapshot, name: str, command: str) -> bool:
     """Return whether the built-in scheduler no longer has the job or its role. Nodes go on reporting the last run."""
     is_built_in = found_at(snapshot.schedule, "state", name, "slots") is not None
     return is_built_in and found_at(snapshot.schedule, "roles", name, "jobs", command) is None

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.model.health.instance_history import History
 from manor.model.health.usage import Usage
 from manor.model.responses import CertificateInfo, InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
@@ -15,7 +14,7 @@ from manor.model.schedule import found_at
 from manor.model.views.listings import ScheduleData
 
 
-class Snapshot(DataStruct, frozen=True, kw_only=True):
+class HealthSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     now: int
     status: Status
     nodes: Mapping[str, NodeInfo]

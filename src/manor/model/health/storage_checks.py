@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
@@ -18,7 +18,7 @@ _FULL_WARNING_PERCENT: Final = 85
 _FULL_CRITICAL_PERCENT: Final = 95
 
 
-def check_storage(snapshot: Snapshot) -> Iterator[Problem]:
+def check_storage(snapshot: HealthSnapshot) -> Iterator[Problem]:
     try:
         storage = describe_storage(snapshot.schedule or {}, snapshot.nodes)
     except msgspec.ValidationError:  # a custom scheduler's state
@@ -38,7 +38,7 @@ def check_storage(snapshot: Snapshot) -> Iterator[Problem]:
         yield from _check_volume(snapshot, volume)
 
 
-def _check_pool(snapshot: Snapshot, storage: StorageOverview, pool: PoolHealth) -> Iterator[Problem]:
+def _check_pool(snapshot: HealthSnapshot, storage: StorageOverview, pool: PoolHealth) -> Iterator[Problem]:
     logs = "`journalctl -u 'manor-ceph-*'` there" if storage.servers else "`ceph health detail` on the Ceph cluster"
     if pool.error:
         yield snapshot.problem(
@@ -85,7 +85,7 @@ def _attachment_remedy(volume: ReplicatedVolume) -> str:
     )
 
 
-def _check_volume(snapshot: Snapshot, volume: ReplicatedVolume) -> Iterator[Problem]:
+def _check_volume(snapshot: HealthSnapshot, volume: ReplicatedVolume) -> Iterator[Problem]:
     if volume.error:
         yield snapshot.problem(
             Kind.STORAGE_UNAVAILABLE,

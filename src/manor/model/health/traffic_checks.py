@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from manor.model.health.role_checks import logs_command
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import EARLIER_OFFSET_S
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 from manor.model.schedule import found_at
@@ -17,13 +17,13 @@ _SHARE_WARNING: Final = 0.05
 _SHARE_CRITICAL: Final = 0.25
 
 
-def check_traffic(snapshot: Snapshot) -> Iterator[Problem]:
+def check_traffic(snapshot: HealthSnapshot) -> Iterator[Problem]:
     for name, role in snapshot.roles.items():
         yield from _worse_release(snapshot, name, role)
     yield from _failing_requests(snapshot)
 
 
-def _worse_release(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _worse_release(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     verdict = role.verdict
     if verdict is None or verdict.outcome != "worse" or verdict.version in role.failed_versions:
         return
@@ -42,7 +42,7 @@ def _worse_release(snapshot: Snapshot, name: str, role: RoleInfo) -> Iterator[Pr
     )
 
 
-def _failing_requests(snapshot: Snapshot) -> Iterator[Problem]:
+def _failing_requests(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield a problem for each service that fails many requests.
 
     Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem.
@@ -79,7 +79,7 @@ def _is_new(instance: InstanceInfo, now: int) -> bool:
     return instance.is_up and not instance.restarts and now - (instance.since or 0) < 1000 * EARLIER_OFFSET_S
 
 
-def _changed_behind(snapshot: Snapshot, name: str, daemon: str) -> list[str]:
+def _changed_behind(snapshot: HealthSnapshot, name: str, daemon: str) -> list[str]:
     """Return the dependencies of an unchanged daemon that the last watched release changed."""
     changed = found_at(snapshot.schedule, "state", name, "watch", "changed_behind", daemon)
     return changed if isinstance(changed, list) else []
@@ -93,7 +93,7 @@ def _advise(role: RoleInfo, behind: list[str]) -> str:
     return f"Read {output}. If a release caused this, roll back."
 
 
-def _outcomes(snapshot: Snapshot, query: str) -> defaultdict[tuple[str, str], Counter[str]]:
+def _outcomes(snapshot: HealthSnapshot, query: str) -> defaultdict[tuple[str, str], Counter[str]]:
     found = defaultdict[tuple[str, str], Counter[str]](Counter)
     for reading in snapshot.usage.readings.get(query, ()):
         labels = reading.labels

@@ -7,13 +7,13 @@ from typing import Any
 
 import msgspec
 
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 from manor.volumes.pin import read_pins
 
 
-def check_volumes(snapshot: Snapshot) -> Iterator[Problem]:
+def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
     written = snapshot.written_copies
     if not written:
         return

@@ -28,44 +28,44 @@ class _Handover(NamedTuple):
     new: str
 
 
-def awaits_successor(this: RoleRound, daemon: str) -> bool:
+def awaits_successor(role: RoleRound, daemon: str) -> bool:
     """Return whether a removed daemon must keep running for one of its routes."""
-    successors = {handover.new for handover in _handovers(this) if handover.old == daemon}
-    awaited = (new for new in successors if this.declaration.daemons[new].update_order != "stop-first")
-    return not all(_is_ready(this, new) and _has_taken_over(this, new) for new in awaited)
+    successors = {handover.new for handover in _handovers(role) if handover.old == daemon}
+    awaited = (new for new in successors if role.declaration.daemons[new].update_order != "stop-first")
+    return not all(_is_ready(role, new) and _has_taken_over(role, new) for new in awaited)
 
 
-def awaits_ingress(this: RoleRound) -> bool:
+def awaits_ingress(role: RoleRound) -> bool:
     """Return whether the update must not end yet, because that would stop a daemon that may still get requests."""
-    update = this.state.update
-    if update is None or this.declaration.update.strategy == "blue-green":  # which has `keep-old`
+    update = role.state.update
+    if update is None or role.declaration.update.strategy == "blue-green":  # which has `keep-old`
         return False
-    removed = this.state.slots[update.shrinking].daemons.keys() - this.state.slots[update.growing].daemons.keys()
-    successors = (new for _, old, new in _handovers(this) if old in removed and this.state.place.get(old))
-    return any(_is_ready(this, new) and not _has_taken_over(this, new) for new in successors)
+    removed = role.state.slots[update.shrinking].daemons.keys() - role.state.slots[update.growing].daemons.keys()
+    successors = (new for _, old, new in _handovers(role) if old in removed and role.state.place.get(old))
+    return any(_is_ready(role, new) and not _has_taken_over(role, new) for new in successors)
 
 
-def is_predecessor(this: RoleRound, daemon: str) -> bool:
+def is_predecessor(role: RoleRound, daemon: str) -> bool:
     """Return whether the update removes the daemon and moves one of its routes.
 
     It must be reachable until nginx reloads.
     """
-    update = this.state.update
-    if update is None or daemon in this.state.slots[update.growing].daemons:
+    update = role.state.update
+    if update is None or daemon in role.state.slots[update.growing].daemons:
         return False
-    return any(handover.old == daemon for handover in _handovers(this))
+    return any(handover.old == daemon for handover in _handovers(role))
 
 
-def standby_routes(this: RoleRound) -> dict[str, list[str]]:
+def standby_routes(role: RoleRound) -> dict[str, list[str]]:
     """Return, by daemon, the routes that it declares but that another daemon serves at this moment."""
     standby: dict[str, list[str]] = {}
-    if (update := this.state.update) is None:
+    if (update := role.state.update) is None:
         return standby
-    for route, old, new in _handovers(this):
-        if this.declaration.update.strategy == "blue-green":
-            has_moved = this.state.slot == update.growing
+    for route, old, new in _handovers(role):
+        if role.declaration.update.strategy == "blue-green":
+            has_moved = role.state.slot == update.growing
         else:
-            has_moved = _is_ready(this, new, any_age=True) or not this.state.place.get(old)
+            has_moved = _is_ready(role, new, any_age=True) or not role.state.place.get(old)
         standby.setdefault(old if has_moved else new, []).append(route)
     return standby
 

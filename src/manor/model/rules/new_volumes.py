@@ -37,7 +37,7 @@ CONFIRM_EVERY_MS: Final = 500
 
 
 def pin_volumes(
-    this: RoleRound,
+    role: RoleRound,
     pins: dict[str, VolumePin],
     room: NodeUsage,
     *,
@@ -46,15 +46,15 @@ def pin_volumes(
     neighbors: Collection[RoleRound] = (),
 ) -> None:
     """Record where the role's volumes are reported, and choose a node for new ones. `neighbors`: the other roles."""
-    pin_written_volumes(this, pins)
-    placement = placement_for(this, pins, deleted)
-    groups = [_Group(this, volumes) for volumes in volume_groups(this)]
+    pin_written_volumes(role, pins)
+    placement = placement_for(role, pins, deleted)
+    groups = [_Group(role, volumes) for volumes in volume_groups(role)]
     placement.find_existing(volume for group in groups for volume in group.volumes)
     for group in sorted(groups, key=lambda group: len(group.allowed_hosts) if group.is_new else 0):
-        choice = _Choice(this, group, groups, room, neighbors)
+        choice = _Choice(role, group, groups, room, neighbors)
         placement.pin_group(group.volumes, choice.choose, majority=majority)
         if any(pin.state is State.CHOSEN for pin in group.pins):
-            this.wake(this.now + CONFIRM_EVERY_MS)
+            role.wake(role.now + CONFIRM_EVERY_MS)
 
 
 class _Group(msgspec.Struct, frozen=True, dict=True):

@@ -9,7 +9,6 @@ from typing import Any
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.model.declaration import Declaration, PortRange, holds
 from manor.model.reports import CONTAINER_FORMAT, STATE_FORMAT
 from manor.model.role_state import Mode
@@ -21,7 +20,7 @@ READY = "ready"
 COMPLETED = "completed"  # it has exited with 0 and stays stopped
 
 
-class Node(DataStruct, frozen=True):
+class Node(msgspec.Struct, frozen=True):
     """One node as this round sees it."""
 
     host: str

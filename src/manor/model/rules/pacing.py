@@ -51,40 +51,40 @@ def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
     return PauseCause.RESTART_STRATEGY if role.declaration.update.strategy == "restart" else None
 
 
-def update_order(this: RoleRound, daemon: str) -> Order:
-    strategy = this.declaration.update.strategy
-    if pause_cause(this, daemon) is None:
+def update_order(role: RoleRound, daemon: str) -> Order:
+    strategy = role.declaration.update.strategy
+    if pause_cause(role, daemon) is None:
         return Order.SIDE_BY_SIDE if strategy == "blue-green" else Order.START_FIRST
-    shares_volume = bool(writable_volumes(this, daemon)) and daemon not in this.hosts
+    shares_volume = bool(writable_volumes(role, daemon)) and daemon not in role.hosts
     return Order.STOP_ALL_FIRST if shares_volume or strategy == "restart" else Order.STOP_FIRST
 
 
-def stops_first(this: RoleRound, daemon: str) -> bool:
-    return pause_cause(this, daemon) is not None
+def stops_first(role: RoleRound, daemon: str) -> bool:
+    return pause_cause(role, daemon) is not None
 
 
-def batch_size(this: RoleRound, daemon: str, wanted: int) -> int:
+def batch_size(role: RoleRound, daemon: str, wanted: int) -> int:
     """Return how many instances are replaced at a time.
 
     A bad release is replaced all at once, unless the role limits its batches or the daemon would be down.
     """
-    batch = this.declaration.update.batch
-    is_urgent = this.is_leaving_bad_release and batch == Update().batch and not stops_first(this, daemon)
+    batch = role.declaration.update.batch
+    is_urgent = role.is_leaving_bad_release and batch == Update().batch and not stops_first(role, daemon)
     return wanted if is_urgent else batch.of(wanted)
 
 
-def starts_ahead(this: RoleRound, daemon: str) -> int:
+def starts_ahead(role: RoleRound, daemon: str) -> int:
     """Return how many new instances may run before any has reached `min-age`, if that exceeds a batch.
 
     Each node of the old instances holds one extra at some time during an update anyway.
     """
-    update = this.state.update
-    if update is None or update.backward or daemon in this.hosts or update_order(this, daemon) is not Order.START_FIRST:
+    update = role.state.update
+    if update is None or update.backward or daemon in role.hosts or update_order(role, daemon) is not Order.START_FIRST:
         return 0
-    process = this.released_daemon(daemon, update.target)
-    if process is None or not process.start_ahead or this.declaration.update.max_surge is not None:
+    process = role.released_daemon(daemon, update.target)
+    if process is None or not process.start_ahead or role.declaration.update.max_surge is not None:
         return 0
-    return len(this.placed(daemon, update.source))
+    return len(role.placed(daemon, update.source))
 
 
 def pace(
@@ -100,27 +100,27 @@ def pace(
     return max(min(goal, wanted + surge - shrinking), min(growing, wanted), 0), shrinking
 
 
-def counts(this: RoleRound, daemon: str) -> dict[str, int]:
+def counts(role: RoleRound, daemon: str) -> dict[str, int]:
     """Return the instances per slot of a daemon with a cluster-wide count, the growing slot last."""
-    update, wanted = this.state.update, this.wanted[daemon]
+    update, wanted = role.state.update, role.wanted[daemon]
     goal = 0 if update is None else min(update.goals.get(daemon, 0), wanted)
-    return _split(this, daemon, wanted, goal, {slot: this.placed(daemon, slot) for slot in "ab"}, None)
+    return _split(role, daemon, wanted, goal, {slot: role.placed(daemon, slot) for slot in "ab"}, None)
 
 
-def counts_on_nodes(this: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
+def counts_on_nodes(role: RoleRound, daemon: str) -> dict[str, dict[str, int]]:
     """Return a `per-node` daemon's instances by slot and host. It is updated node by node, in the order of names."""
-    update, placed = this.state.update, {slot: this.placed(daemon, slot) for slot in "ab"}
+    update, placed = role.state.update, {slot: role.placed(daemon, slot) for slot in "ab"}
     nodes_begun = 0 if update is None else update.goals.get(daemon, 0)
-    old = other_slot(this.state.slot) if update is None else update.shrinking
+    old = other_slot(role.state.slot) if update is None else update.shrinking
     blocked = (
-        update_order(this, daemon) is Order.STOP_ALL_FIRST
-        and not this.is_unchanged(daemon)
-        and bool(placed[old] or this.lingering(daemon, old))
+        update_order(role, daemon) is Order.STOP_ALL_FIRST
+        and not role.is_unchanged(daemon)
+        and bool(placed[old] or role.lingering(daemon, old))
     )
     result: dict[str, dict[str, int]] = {}
-    for number, (host, wanted) in enumerate(sorted(this.hosts[daemon].items())):
+    for number, (host, wanted) in enumerate(sorted(role.hosts[daemon].items())):
         here = {slot: {host: placed[slot].get(host, 0)} for slot in placed}
-        for slot, count in _split(this, daemon, wanted, wanted if number < nodes_begun else 0, here, host).items():
+        for slot, count in _split(role, daemon, wanted, wanted if number < nodes_begun else 0, here, host).items():
             result.setdefault(slot, {})[host] = min(count, here[slot][host]) if blocked and slot != old else count
     return result
 

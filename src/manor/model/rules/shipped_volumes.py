@@ -15,7 +15,7 @@ from manor.volumes.pin import VolumePin
 from manor.volumes.policy.placement import Placement
 
 
-def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
+def binding_volumes(role: RoleRound, setup: Setup) -> list[str]:
     """Return the volumes that decide where a daemon or command runs.
 
     One that is pinned elsewhere than the others is left out: a directory that the service may only read must not keep
@@ -23,35 +23,35 @@ def binding_volumes(this: RoleRound, setup: Setup) -> list[str]:
     """
     names = list(setup.volumes)
     for name in setup.shipped_volumes:
-        pin = this.pins.get(f"{this.sandbox}/{name}")
-        if pin is not None and _fixed_hosts(this, names) <= {pin.host} and not _is_per_node(this, setup):
+        pin = role.pins.get(f"{role.sandbox}/{name}")
+        if pin is not None and _fixed_hosts(role, names) <= {pin.host} and not _is_per_node(role, setup):
             names.append(name)
     return names
 
 
-def pin_written_volumes(this: RoleRound, pins: dict[str, VolumePin]) -> None:
-    setups = [setup for setup in _setups(this) if not _is_per_node(this, setup)]
+def pin_written_volumes(role: RoleRound, pins: dict[str, VolumePin]) -> None:
+    setups = [setup for setup in _setups(role) if not _is_per_node(role, setup)]
     for name in sorted({name for setup in setups for name in setup.shipped_volumes}):
-        placement_for(this, pins, this.deleted_volumes).pin_if_written(name, hosts_of_sharers(this, [name]))
+        placement_for(role, pins, role.deleted_volumes).pin_if_written(name, hosts_of_sharers(role, [name]))
 
 
-def placement_for(this: RoleRound, pins: dict[str, VolumePin], deleted: Collection[str]) -> Placement:
-    generations = {key: this.deleted_volumes.get(key, 0) for key in deleted}
+def placement_for(role: RoleRound, pins: dict[str, VolumePin], deleted: Collection[str]) -> Placement:
+    generations = {key: role.deleted_volumes.get(key, 0) for key in deleted}
     return Placement(
-        sandbox=this.sandbox,
+        sandbox=role.sandbox,
         pins=pins,
-        unpinned=this.unpinned,
-        nodes=this.nodes,
+        unpinned=role.unpinned,
+        nodes=role.nodes,
         deleted=generations,
-        now=this.now,
-        say=this.say,
+        now=role.now,
+        say=role.say,
     )
 
 
-def hosts_of_sharers(this: RoleRound, shipped: Collection[str]) -> set[str]:
+def hosts_of_sharers(role: RoleRound, shipped: Collection[str]) -> set[str]:
     """Return the nodes to which the services with these shipped volumes are pinned."""
-    services = (setup for setup in _setups(this) if not set(setup.shipped_volumes).isdisjoint(shipped))
-    return _hosts(this, (name for setup in services for name in (*setup.volumes, *setup.shipped_volumes)))
+    services = (setup for setup in _setups(role) if not set(setup.shipped_volumes).isdisjoint(shipped))
+    return _hosts(role, (name for setup in services for name in (*setup.volumes, *setup.shipped_volumes)))
 
 
 def _hosts(role: RoleRound, names: Iterable[str]) -> set[str]:

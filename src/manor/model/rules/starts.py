@@ -15,12 +15,12 @@ RESTARTS_MAX: Final = 2  # it may have started before its database; more is a cr
 STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be started may take to become ready
 
 
-def final_failure(this: RoleRound, slot: str) -> str | None:
+def final_failure(role: RoleRound, slot: str) -> str | None:
     """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
-    for daemon in this.changed_daemons(slot):
-        if fault := this.disproved.get(daemon) or this.wrong_ports.get(daemon):
+    for daemon in role.changed_daemons(slot):
+        if fault := role.disproved.get(daemon) or role.wrong_ports.get(daemon):
             return f"{daemon} {fault}"
-        for host, instance in reported_instances(this, daemon, slot):
+        for host, instance in reported_instances(role, daemon, slot):
             error = instance.get("error")
             if _cannot_start(instance):
                 return f"{daemon} cannot start on {host}: {error}"
@@ -43,14 +43,14 @@ def _cannot_start(instance: Mapping[str, Any]) -> bool:
     return cannot_start(instance["state"], instance.get("failed_starts"))
 
 
-def initializing_daemon(this: RoleRound) -> str | None:
+def initializing_daemon(role: RoleRound) -> str | None:
     """Return a daemon that is starting on a volume for the first time or with a new image, or is restarting.
 
     Only a rollback that is known to be safe may stop it: half an import looks complete, and half an upgrade suits
     neither version.
     Undoing a restart would only begin the same start again.
     """
-    return next((daemon for daemon, _ in _initializing(this)), None)
+    return next((daemon for daemon, _ in _initializing(role)), None)
 
 
 def is_database_initializing(role: RoleRound, *, besides: str) -> bool:
@@ -88,32 +88,32 @@ def describe_probation(role: RoleRound) -> str | None:
     return None
 
 
-def overdue_daemon(this: RoleRound) -> str | None:
+def overdue_daemon(role: RoleRound) -> str | None:
     """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
-    update = this.state.update
+    update = role.state.update
     if update is None or (update.awaits_data and update.kept_because is None):
         return None
-    for daemon, since in _initializing(this):
-        due_at = since + int(this.declaration.update.up_timeout * 1000)
-        if this.now >= due_at or (daemon in this.wrong_ports and not update.awaits_data):
+    for daemon, since in _initializing(role):
+        due_at = since + int(role.declaration.update.up_timeout * 1000)
+        if role.now >= due_at or (daemon in role.wrong_ports and not update.awaits_data):
             return daemon
-        this.wake(due_at)
+        role.wake(due_at)
     return None
 
 
-def has_waited_for_start(this: RoleRound, daemon: str, dependency: str) -> bool:
+def has_waited_for_start(role: RoleRound, daemon: str, dependency: str) -> bool:
     """Return whether a daemon may start before its dependency is ready, like the proxy in front of a setup page."""
-    update = this.state.update
-    slot = this.state.slot if update is None else update.growing
-    process = this.released_daemon(daemon, slot)
-    if process is None or dependency not in process.after_started or dependency not in this.state.slots[slot].daemons:
+    update = role.state.update
+    slot = role.state.slot if update is None else update.growing
+    process = role.released_daemon(daemon, slot)
+    if process is None or dependency not in process.after_started or dependency not in role.state.slots[slot].daemons:
         return False
-    for _, instance in reported_instances(this, dependency, slot):
+    for _, instance in reported_instances(role, dependency, slot):
         if instance["state"] == "starting":
             due_at = instance["since"] + STARTED_AFTER_MS
-            if this.now >= due_at:
+            if role.now >= due_at:
                 return True
-            this.wake(due_at)
+            role.wake(due_at)
     return False
 
 
@@ -143,19 +143,19 @@ def _is_restarting(role: RoleRound, update: Update, daemon: str) -> bool:
     return sum(role.placed(daemon, update.source).values()) < role.wanted.get(daemon, 1)
 
 
-def may_convert_data(this: RoleRound, update: Update, daemon: str) -> bool:
+def may_convert_data(role: RoleRound, update: Update, daemon: str) -> bool:
     """Return whether the daemon can write to a volume on which its image has not run before."""
-    source, target = this.state.slots[update.source], this.state.slots[update.target]
-    process = _released(this, target, daemon)
+    source, target = role.state.slots[update.source], role.state.slots[update.target]
+    process = _released(role, target, daemon)
     if process is None or not process.patient:
         return False
-    volumes = binding_volumes(this, target.daemons[daemon])
+    volumes = binding_volumes(role, target.daemons[daemon])
     if not volumes:
         return False
     before = source.daemons.get(daemon)
     if before is None or not set(volumes) <= {*before.volumes, *before.shipped_volumes}:
         return True
-    previous = _released(this, source, daemon)
+    previous = _released(role, source, daemon)
     if previous is not None and previous.base_image and process.base_image:
         return previous.base_image != process.base_image
     return before.image != process.image
@@ -166,17 +166,17 @@ def _released(role: RoleRound, slot: Slot, daemon: str) -> Process | None:
     return None if release is None else release.daemons.get(daemon)
 
 
-def reported_instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def reported_instances(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
     """Yield the reported instances of a daemon, with their nodes.
 
     An earlier release may have had the same entry names.
     """
-    image = this.state.slots[slot].daemons[daemon].image
-    for host, count in this.placed(daemon, slot).items():
-        node = this.nodes.get(host)
+    image = role.state.slots[slot].daemons[daemon].image
+    for host, count in role.placed(daemon, slot).items():
+        node = role.nodes.get(host)
         if node is None or node.state == "dead" or not node.instances:
             continue
-        for name in this.instance_names(daemon, slot, host, count):
-            instance = node.instances.get(f"{this.sandbox}/{name}")
+        for name in role.instance_names(daemon, slot, host, count):
+            instance = node.instances.get(f"{role.sandbox}/{name}")
             if instance is not None and instance["image"] in ("", image):
                 yield host, instance

@@ -15,9 +15,9 @@ from manor.volumes.pin import State
 from manor.volumes.policy import placement
 
 
-def pinned_hosts(this: RoleRound) -> dict[str, str]:
+def pinned_hosts(role: RoleRound) -> dict[str, str]:
     """Return the node of each volume that the role uses."""
-    pins = {name: this.pins.get(f"{this.sandbox}/{name}") for group in volume_groups(this) for name in group}
+    pins = {name: role.pins.get(f"{role.sandbox}/{name}") for group in volume_groups(role) for name in group}
     return {name: pin.host for name, pin in pins.items() if pin is not None and pin.state is not State.CHOSEN}
 
 
@@ -37,28 +37,28 @@ def is_replicated(role: RoleRound, volume: str) -> bool:
     return pin is not None and pin.is_movable
 
 
-def volume_groups(this: RoleRound) -> list[list[str]]:
+def volume_groups(role: RoleRound) -> list[list[str]]:
     """Return the role's volumes, grouped by having to share a node."""
-    per_node = per_node_volumes(this)
-    return placement.merge_groups(set(binding_volumes(this, setup)) - per_node for _, setup in setups_of(this))
+    per_node = per_node_volumes(role)
+    return placement.merge_groups(set(binding_volumes(role, setup)) - per_node for _, setup in setups_of(role))
 
 
-def setups_of(this: RoleRound) -> Iterator[tuple[str, Setup]]:
-    for _, slot in sorted(this.state.slots.items()):
+def setups_of(role: RoleRound) -> Iterator[tuple[str, Setup]]:
+    for _, slot in sorted(role.state.slots.items()):
         yield from sorted(slot.commands.items())
         yield from sorted(slot.daemons.items())
 
 
-def per_node_volumes(this: RoleRound) -> set[str]:
-    per_node = {name for name, daemon in this.declaration.daemons.items() if isinstance(daemon.instances, PerNode)}
-    mounts = [(name, setup.volumes) for name, setup in setups_of(this) if name in this.declaration.daemons]
+def per_node_volumes(role: RoleRound) -> set[str]:
+    per_node = {name for name, daemon in role.declaration.daemons.items() if isinstance(daemon.instances, PerNode)}
+    mounts = [(name, setup.volumes) for name, setup in setups_of(role) if name in role.declaration.daemons]
     return unpinned_volumes(mounts, per_node)
 
 
-def why_cannot_run(this: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
+def why_cannot_run(role: RoleRound, user: str, setup: Setup, node: Node) -> str | None:
     """Return what keeps a service with a volume off a node, apart from its image's delivery and its resources."""
-    if user in this.declaration.daemons and (rule := node.unmet(this.declaration.daemons[user].placement.require)):
-        return f"{this.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
-    if not this.can_run(node, setup.image):
+    if user in role.declaration.daemons and (rule := node.unmet(role.declaration.daemons[user].placement.require)):
+        return f"{role.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
+    if not role.can_run(node, setup.image):
         return f"{node.host} is {node.architecture}, and cannot run the image {setup.image}"
     return None

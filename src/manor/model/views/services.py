@@ -10,7 +10,6 @@ from typing import Literal
 import msgspec
 
 from manor.config.errors import NotFound
-from manor.config.structs import DataStruct
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
@@ -70,7 +69,7 @@ def _manual_counts(state: RoleState | None) -> dict[str, Override]:
     return {service: override for service, override in overrides.items() if override.count is not None}
 
 
-class ClusterServices(DataStruct, frozen=True, dict=True):
+class ClusterServices(msgspec.Struct, frozen=True, dict=True):
     """What the cluster schedules and what its nodes report, at one moment."""
 
     schedule: ScheduleData

@@ -13,8 +13,9 @@ from collections.abc import Sequence
 from functools import cached_property, lru_cache
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from manor.config.globs import name_expression
-from manor.config.structs import DataStruct
 
 DEFAULT_RULES: Final = ("!.git", "!.hg/", "!.svn/", "!.vagga/", "!*.bak", "!*.orig", "!*~", "!#*#", "!.#*")
 
@@ -30,7 +31,7 @@ class _Match(enum.IntEnum):
     EXACT = 3
 
 
-class Rule(DataStruct, frozen=True):
+class Rule(Struct, frozen=True):
     """One parsed rule.
 
     Attributes:
@@ -72,7 +73,7 @@ class FileFilter(Protocol):
     def enters(self, path: str) -> bool: ...
 
 
-class Selection(DataStruct, frozen=True, dict=True):
+class Selection(Struct, frozen=True, dict=True):
     """A list of rules, applied to `/`-separated paths relative to the source."""
 
     rules: tuple[Rule, ...]

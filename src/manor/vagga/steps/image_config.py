@@ -16,7 +16,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.config.structs import DataStruct
 from manor.container.accounts import DATABASE_BYTES_MAX as DATABASE_BYTES_MAX
 from manor.container.accounts import GROUPS_MAX as GROUPS_MAX
 from manor.container.accounts import Account, UnknownAccount, find_account
@@ -41,7 +40,7 @@ class _Mount(msgspec.Struct, frozen=True):
     options: dict[str, Any]
 
 
-class VolumePolicy(DataStruct, frozen=True):
+class VolumePolicy(msgspec.Struct, frozen=True):
     """What an image's VOLUMEs become: anonymous volumes, unless they are `temporary` or get names with a `prefix`."""
 
     prefix: str | None = None

@@ -13,7 +13,7 @@ from prometheus_client import Gauge
 from manor.cantal.query_client import CantalError, Client
 from manor.model.health.instance_history import History, observe
 from manor.model.health.problems import find_problems
-from manor.model.health.snapshot import Snapshot
+from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import QUERIES, Usage
 from manor.model.health.volume_checks import find_written_copies
 from manor.model.reports import Reports
@@ -93,7 +93,7 @@ class HealthMonitor:
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
         heard_offsets = node.clock_offsets_ms()
         reported_offsets = {id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id}
-        snapshot = Snapshot(
+        snapshot = HealthSnapshot(
             now=now,
             status=self._status(),
             nodes=nodes,

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
 
-from manor.config.structs import DataStruct
+from msgspec import Struct
+
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, StorageReport
 
@@ -54,7 +55,7 @@ class NodeFacts(Protocol):
     def has_image(self, sandbox: str | None, image: str) -> bool: ...
 
 
-class Service(DataStruct, frozen=True, kw_only=True):
+class Service(Struct, frozen=True, kw_only=True):
     """One release of a daemon or command."""
 
     name: str  # ROLE/NAME
@@ -67,12 +68,12 @@ class Service(DataStruct, frozen=True, kw_only=True):
     why_not_on: Callable[[str], str | None]  # what keeps it off a node, apart from its image and resources
 
 
-class WantedReplication(DataStruct, frozen=True, kw_only=True):
+class WantedReplication(Struct, frozen=True, kw_only=True):
     replicated: bool
     size: int | None
 
 
-class RoleFacts(DataStruct, frozen=True, kw_only=True):
+class RoleFacts(Struct, frozen=True, kw_only=True):
     sandbox: str | None
     services: Sequence[Service]
     groups: Sequence[Sequence[str]]  # the volumes of each must share a node

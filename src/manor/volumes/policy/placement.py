@@ -12,14 +12,13 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from manor.config.structs import DataStruct
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy.copies import has_copy, held_by, holders_of, is_gone, moved
 from manor.volumes.policy.facts import NodeFacts
 from manor.volumes.transitions import Event, advance, create
 
 
-class Placement(DataStruct, frozen=True, kw_only=True):
+class Placement(msgspec.Struct, frozen=True, kw_only=True):
     """Pins the volumes of one sandbox, which are named without it. It changes `pins` and `unpinned`."""
 
     sandbox: str | None

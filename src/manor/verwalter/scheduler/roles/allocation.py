@@ -44,21 +44,21 @@ class Allocator:
             name for name, one in self.rounds.items() if any(d.placement.not_with for d in one.role.daemons.values())
         ]
 
-    def count(self, this: RoleRound) -> None:
+    def count(self, role: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
-        this.wanted, this.hosts = {}, {}
-        starting = this.declaration.daemons.keys() if this.state.preparing_ts is None else rollout.needed_first(this)
-        for key, daemon in this.declaration.daemons.items():
-            self._settle_count(this, key, daemon, starts=key in starting)
+        role.wanted, role.hosts = {}, {}
+        starting = role.declaration.daemons.keys() if role.state.preparing_ts is None else rollout.needed_first(role)
+        for key, daemon in role.declaration.daemons.items():
+            self._settle_count(role, key, daemon, starts=key in starting)
 
-    def place(self, this: RoleRound) -> dict[str, Placed]:
-        state, daemons = this.state, this.declaration.daemons
+    def place(self, role: RoleRound) -> dict[str, Placed]:
+        state, daemons = role.state, role.declaration.daemons
         if self.rebalancer is not None:
-            self.rebalancer.withdraw(this)
+            self.rebalancer.withdraw(role)
         state.place = {key: slots for key, slots in state.place.items() if key in daemons}
         state.completed = {key: record for key, record in state.completed.items() if key in daemons}
         state.ports = {key: slots for key, slots in state.ports.items() if key in daemons}
-        return {key: self._place(this, key, daemon) for key, daemon in daemons.items()}
+        return {key: self._place(role, key, daemon) for key, daemon in daemons.items()}
 
     def _settle_count(self, role: RoleRound, key: str, daemon: Daemon, *, starts: bool) -> None:
         override = role.state.overrides.get(key, Override(count=None, ts=0))

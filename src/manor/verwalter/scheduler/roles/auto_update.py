@@ -13,18 +13,18 @@ from manor.verwalter.scheduler.roles import jobs, rollback, slots
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, is_earlier
 
 
-def follow_policy(this: RoleRound) -> None:
+def follow_policy(role: RoleRound) -> None:
     """Start an update to the newest or pinned version, or to a changed declaration of the current one."""
-    state, policy = this.state, this.declaration.version
+    state, policy = role.state, role.declaration.version
     pin = policy.pin if isinstance(policy, Pin) else None
     if pin is not None and state.pin not in (None, pin):  # pinning a version anew asks for it, rolled back or not
         state.failed.pop(pin, None)
     state.pin = pin
-    goal = None if slots.is_manual(this) else pin or next(iter(this.versions.newest_first), None)
-    if goal is not None and goal in this.versions.usable and goal != state.version and goal not in state.failed:
-        _begin_when_idle(this, goal, "automatic", auto=True)
+    goal = None if slots.is_manual(role) else pin or next(iter(role.versions.newest_first), None)
+    if goal is not None and goal in role.versions.usable and goal != state.version and goal not in state.failed:
+        _begin_when_idle(role, goal, "automatic", auto=True)
     elif state.update is None:
-        _follow_declaration(this)
+        _follow_declaration(role)
 
 
 def _follow_declaration(role: RoleRound) -> None:
@@ -50,22 +50,22 @@ def differs(now: Slot, before: Slot) -> bool:
     return any(now.daemons[name] != before.daemons[name] for name in common)
 
 
-def follow_partners(this: RoleRound) -> None:
+def follow_partners(role: RoleRound) -> None:
     """Join a partner's update if this role has a release of the same version."""
-    for partner in this.partners:
+    for partner in role.partners:
         update, version = partner.state.update, partner.incoming_version
-        if update is not None and version is not None and will_join(this, partner):
-            _begin_when_idle(this, version, f"with {partner.name}", auto=update.auto)
+        if update is not None and version is not None and will_join(role, partner):
+            _begin_when_idle(role, version, f"with {partner.name}", auto=update.auto)
 
 
-def will_join(this: RoleRound, partner: RoleRound) -> bool:
+def will_join(role: RoleRound, partner: RoleRound) -> bool:
     """Return whether the role has yet to start the update that its partner is running."""
     update, version = partner.state.update, partner.incoming_version
-    if update is None or version is None or update.rollback or isinstance(this.declaration.version, Pin):
+    if update is None or version is None or update.rollback or isinstance(role.declaration.version, Pin):
         return False
-    if version not in this.versions.usable or version == this.state.version or this.incoming_version is not None:
+    if version not in role.versions.usable or version == role.state.version or role.incoming_version is not None:
         return False
-    failure = this.state.failed.get(version)
+    failure = role.state.failed.get(version)
     return update.switched_ts is None and (failure is None or failure.ts < update.started_ts)
 
 

@@ -31,32 +31,32 @@ def job_names(volume: str) -> tuple[str, str]:
     return f"backup-{volume}", f"backup-copy-{volume}"
 
 
-def advance(this: RoleRound) -> None:
-    schedules = {volume: one.schedule for volume, one in this.declaration.backups.items() if one.schedule}
-    for volume in sorted({*schedules, *this.state.backups}):
+def advance(role: RoleRound) -> None:
+    schedules = {volume: one.schedule for volume, one in role.declaration.backups.items() if one.schedule}
+    for volume in sorted({*schedules, *role.state.backups}):
         key, declared, known = (
-            f"{this.sandbox}/{volume}",
-            this.declaration.backups.get(volume),
-            this.state.backups.get(volume),
+            f"{role.sandbox}/{volume}",
+            role.declaration.backups.get(volume),
+            role.state.backups.get(volume),
         )
         if (
             declared
             and volume in schedules
-            and (next_at := cron.next_due(schedules[volume], declared.timezone, this.now))
+            and (next_at := cron.next_due(schedules[volume], declared.timezone, role.now))
         ):
-            this.next_runs |= dict.fromkeys(job_names(volume), next_at)
-            this.wake(next_at)
+            role.next_runs |= dict.fromkeys(job_names(volume), next_at)
+            role.wake(next_at)
         if known is None:
-            this.state.backups[volume] = Cron(last_ts=this.now)
+            role.state.backups[volume] = Cron(last_ts=role.now)
         elif known.run is not None:
-            this.state.backups[volume] = _with_run(this, known, _follow(this, key, known.run))
+            role.state.backups[volume] = _with_run(role, known, _follow(role, key, known.run))
         elif declared is None or volume not in schedules:
-            unlock(this, key)
-            del this.state.backups[volume]
-        elif (cron.last_due(schedules[volume], declared.timezone, this.now) or 0) <= known.last_ts:
-            unlock(this, key)
-        elif _prepare(this, key, declared):
-            this.state.backups[volume] = Cron(last_ts=this.now, run=_start(this, volume, declared))
+            unlock(role, key)
+            del role.state.backups[volume]
+        elif (cron.last_due(schedules[volume], declared.timezone, role.now) or 0) <= known.last_ts:
+            unlock(role, key)
+        elif _prepare(role, key, declared):
+            role.state.backups[volume] = Cron(last_ts=role.now, run=_start(role, volume, declared))
 
 
 def _with_run(role: RoleRound, known: Cron, run: str | None) -> Cron:
@@ -86,18 +86,18 @@ def _prepare(role: RoleRound, key: str, declared: Backup) -> bool:
     return bool(declared.command)
 
 
-def backup_daemons(this: RoleRound, volume: str, declared: Backup) -> list[str]:
+def backup_daemons(role: RoleRound, volume: str, declared: Backup) -> list[str]:
     """Return the daemons in which the backup's command may run, the preferred one first."""
-    daemons = sorted(this.state.slots[this.state.slot].daemons.items())
+    daemons = sorted(role.state.slots[role.state.slot].daemons.items())
     return [declared.daemon] if declared.daemon else [name for name, setup in daemons if volume in setup.volumes]
 
 
-def backup_instance(this: RoleRound, volume: str, declared: Backup) -> tuple[str, str] | None:
+def backup_instance(role: RoleRound, volume: str, declared: Backup) -> tuple[str, str] | None:
     """Return the host and lithos name of the instance in which the backup's command runs, if one is placed."""
-    slot = this.state.slot
-    for daemon in backup_daemons(this, volume, declared):
-        for host, count in this.placed(daemon, slot).items():
-            return host, this.instance_names(daemon, slot, host, count)[0]
+    slot = role.state.slot
+    for daemon in backup_daemons(role, volume, declared):
+        for host, count in role.placed(daemon, slot).items():
+            return host, role.instance_names(daemon, slot, host, count)[0]
     return None
 
 
@@ -151,7 +151,7 @@ def _add_run(role: RoleRound, name: str, host: str, job: BackupJob) -> str:
     return id
 
 
-def unlock(this: RoleRound, key: str) -> None:
-    pin = this.pins.get(key)
+def unlock(role: RoleRound, key: str) -> None:
+    pin = role.pins.get(key)
     if pin is not None and pin.lock is not None and pin.lock.id == LOCK_ID:
-        this.pins[key] = replace(pin, lock=None)
+        role.pins[key] = replace(pin, lock=None)

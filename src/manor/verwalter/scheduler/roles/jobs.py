@@ -36,7 +36,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 def start(
-    this: RoleRound,
+    role: RoleRound,
     command: str,
     slot: str,
     *,
@@ -45,32 +45,32 @@ def start(
     at: int | None = None,
 ) -> str | None:
     """Schedule a run and return its id; None if no node can run it now."""
-    declared = this.declaration.commands[command]
+    declared = role.declaration.commands[command]
     suffix = f".{host}" if host is not None and declared.on == "each" else ""
-    id = _unused_id(this, command, this.now if at is None else at, suffix)
-    able = _able_nodes(this, command, slot, host)
+    id = _unused_id(role, command, role.now if at is None else at, suffix)
+    able = _able_nodes(role, command, slot, host)
     if not able:
         return None
-    may_write = this.state.slots[slot].commands[command].shipped_volumes  # that pins the volume where it runs
-    homes = local_hosts(this) if may_write else ()
+    may_write = role.state.slots[slot].commands[command].shipped_volumes  # that pins the volume where it runs
+    homes = local_hosts(role) if may_write else ()
 
     def rank(node: Node) -> tuple[bool, bool, int, int]:
-        return _is_failing(node, this), node.host not in homes, _running(node), tie_value(this.name, id, node.host)
+        return _is_failing(node, role), node.host not in homes, _running(node), tie_value(role.name, id, node.host)
 
     chosen = min(able, key=rank)
     run = Run(
         command=command,
         host=chosen.host,
-        started_ts=this.now,
-        deadline_ts=this.now + int(declared.timeout * 1000),
+        started_ts=role.now,
+        deadline_ts=role.now + int(declared.timeout * 1000),
         args=list(args or declared.args),
         slot=slot,
-        stored_by=[] if this.awaits_majority else None,
+        stored_by=[] if role.awaits_majority else None,
     )
-    if this.awaits_majority:
-        this.wake(this.now + CONFIRM_EVERY_MS)
-    this.state.runs = {**this.state.runs, id: run}
-    this.say(f"run {command} on {chosen.host}")
+    if role.awaits_majority:
+        role.wake(role.now + CONFIRM_EVERY_MS)
+    role.state.runs = {**role.state.runs, id: run}
+    role.say(f"run {command} on {chosen.host}")
     return id
 
 
@@ -119,32 +119,32 @@ def _unused_id(role: RoleRound, command: str, at: int, suffix: str = "") -> str:
     return id
 
 
-def confirm(this: RoleRound) -> None:
+def confirm(role: RoleRound) -> None:
     """Release the runs that a majority has stored."""
-    for id, run in this.state.runs.items():
+    for id, run in role.state.runs.items():
         if run.stored_by is not None:
-            stored_by = sorted({*run.stored_by, *this.up_to_date})
-            is_held = this.awaits_majority and 2 * len(stored_by) <= this.members
-            this.state.runs[id] = msgspec.structs.replace(run, stored_by=stored_by if is_held else None)
+            stored_by = sorted({*run.stored_by, *role.up_to_date})
+            is_held = role.awaits_majority and 2 * len(stored_by) <= role.members
+            role.state.runs[id] = msgspec.structs.replace(run, stored_by=stored_by if is_held else None)
             if is_held:
-                this.wake(this.now + CONFIRM_EVERY_MS)
+                role.wake(role.now + CONFIRM_EVERY_MS)
 
 
-def cancel_unless_started(this: RoleRound, id: str) -> None:
+def cancel_unless_started(role: RoleRound, id: str) -> None:
     """Keep the migration of an update that was rolled back from starting late."""
-    run = this.state.runs.get(id)
-    if run is not None and run.host in this.nodes and id not in this.nodes[run.host].jobs:
-        this.state.runs[id] = msgspec.structs.replace(run, abandoned=True)
-        this.up_to_date -= {run.host}  # its schedule may still list the run
+    run = role.state.runs.get(id)
+    if run is not None and run.host in role.nodes and id not in role.nodes[run.host].jobs:
+        role.state.runs[id] = msgspec.structs.replace(run, abandoned=True)
+        role.up_to_date -= {run.host}  # its schedule may still list the run
 
 
-def unfinished_run(this: RoleRound, command: str) -> str | None:
+def unfinished_run(role: RoleRound, command: str) -> str | None:
     """Describe a run of the command that may still be going on, if there is one."""
-    for id, run in this.state.runs.items():
-        if run.command == command and _may_be_running(this, id, run):
+    for id, run in role.state.runs.items():
+        if run.command == command and _may_be_running(role, id, run):
             advice = f" (if that node is gone for good: `manor node forget {run.host}`)"
             return (
-                f"the end of an earlier {command} on {run.host}{advice if this.nodes[run.host].state == 'dead' else ''}"
+                f"the end of an earlier {command} on {run.host}{advice if role.nodes[run.host].state == 'dead' else ''}"
             )
     return None
 
@@ -165,26 +165,26 @@ def _is_overdue(id: str, run: Run, node: Node, now: int) -> bool:
     return now > run.deadline_ts + DEADLINE_GRACE_MS
 
 
-def why_not_startable(this: RoleRound, command: str, slot: str) -> str:
+def why_not_startable(role: RoleRound, command: str, slot: str) -> str:
     """Return why `start` found no node."""
-    setup = this.state.slots[slot].commands.get(command)
+    setup = role.state.slots[slot].commands.get(command)
     if setup is None:
-        return f"version {this.state.slots[slot].version} has no command `{command}`"
-    location = locate(this, setup)
+        return f"version {role.state.slots[slot].version} has no command `{command}`"
+    location = locate(role, setup)
     if location is None:
         return "no active node has its image"
-    node = this.nodes.get(location.host or "")
+    node = role.nodes.get(location.host or "")
     if node is not None and node.mode != "active":
         return f"{location.reason}, which starts no job until `manor node activate {node.host}`"
     return location.reason
 
 
-def outcome(this: RoleRound, id: str) -> Outcome | None:
+def outcome(role: RoleRound, id: str) -> Outcome | None:
     """Return a run's result, or None while it runs. A run whose result is lost has failed."""
-    run = this.state.runs.get(id)
+    run = role.state.runs.get(id)
     if run is None:
         return Outcome(False, "it was forgotten")
-    node = this.nodes.get(run.host)
+    node = role.nodes.get(run.host)
     if node is None or node.state == "dead" or run.abandoned:
         return Outcome(False, f"{run.host} died meanwhile")
     job = node.jobs.get(id)
@@ -195,70 +195,70 @@ def outcome(this: RoleRound, id: str) -> Outcome | None:
         return Outcome(
             False, f"exit status {job['exit']}{said}" if job["status"] == "failed" else f"{run.host} was restarted"
         )
-    if _is_overdue(id, run, node, this.now):
+    if _is_overdue(id, run, node, role.now):
         return Outcome(False, f"{run.host} has not answered in time")
     return None
 
 
-def forget_ended(this: RoleRound) -> None:
+def forget_ended(role: RoleRound) -> None:
     """Log and drop finished runs that no update is waiting for."""
-    update = this.state.update
-    awaited = {this.state.preparing_run, update.run if update is not None else None}
+    update = role.state.update
+    awaited = {role.state.preparing_run, update.run if update is not None else None}
     left = {}
-    for id, run in this.state.runs.items():
-        ended = outcome(this, id)
+    for id, run in role.state.runs.items():
+        ended = outcome(role, id)
         if ended is not None and ended.ok and run.fills:
-            this.state.migrated = {**this.state.migrated, run.command: run.fills}
-        is_doubtful = ended is not None and run.backup is None and _may_be_running(this, id, run)
+            role.state.migrated = {**role.state.migrated, run.command: run.fills}
+        is_doubtful = ended is not None and run.backup is None and _may_be_running(role, id, run)
         if is_doubtful:
             left[id] = msgspec.structs.replace(run, abandoned=True)
-            this.wake(run.deadline_ts + DEADLINE_GRACE_MS + 1)
+            role.wake(run.deadline_ts + DEADLINE_GRACE_MS + 1)
         elif ended is None or id in awaited:
             left[id] = run
         if ended is not None and id not in awaited and not run.abandoned:
-            this.say(f"{run.command} on {run.host} {'done' if ended.ok else f'failed, {ended.text}'}")
-    this.state.runs = left
+            role.say(f"{run.command} on {run.host} {'done' if ended.ok else f'failed, {ended.text}'}")
+    role.state.runs = left
 
 
-def start_due(this: RoleRound) -> None:
+def start_due(role: RoleRound) -> None:
     """Start the cron jobs that are due. Several missed times count as one; those of a pause are not made up for."""
-    for name, command in this.declaration.commands.items():
+    for name, command in role.declaration.commands.items():
         if command.schedule is None:
             continue
-        due = due_time(command, this.now)
-        known = this.state.cron.get(name)
-        is_paused = this.state.pause_of(name) is not None
-        if (next_at := next_time(command, this.now)) is not None:
-            this.wake(next_at)
+        due = due_time(command, role.now)
+        known = role.state.cron.get(name)
+        is_paused = role.state.pause_of(name) is not None
+        if (next_at := next_time(command, role.now)) is not None:
+            role.wake(next_at)
             if not is_paused:
-                this.next_runs[name] = next_at
-        if known is not None and (due <= known.last_ts or _has_run(this, name, known, due)):
+                role.next_runs[name] = next_at
+        if known is not None and (due <= known.last_ts or _has_run(role, name, known, due)):
             continue
         run = None
         unplaced_ts = None
         if known is not None and not is_paused:
-            blocker = blocking_run(this, name)
-            if this.now - due > command.start_deadline * 1000:
-                this.say(f"{name} missed its time")
+            blocker = blocking_run(role, name)
+            if role.now - due > command.start_deadline * 1000:
+                role.say(f"{name} missed its time")
                 unplaced_ts = known.unplaced_ts
-            elif blocker is not None and this.state.runs[blocker].started_by is None:
-                this.say(f"{name} skipped, the previous run has not finished")
+            elif blocker is not None and role.state.runs[blocker].started_by is None:
+                role.say(f"{name} skipped, the previous run has not finished")
             elif blocker is not None:
                 due -= 1  # it stays due: a manual run may have other variables, so it replaces no scheduled one
                 if known.last_ts != due:
-                    this.say(f"{name} waits for the end of `manor run`")
+                    role.say(f"{name} waits for the end of `manor run`")
             else:
-                busy = {one.host for one in this.state.runs.values() if one.command == name and one.abandoned}
-                alive = [host for host, node in this.nodes.items() if node.state == "alive" and host not in busy]
+                busy = {one.host for one in role.state.runs.values() if one.command == name and one.abandoned}
+                alive = [host for host, node in role.nodes.items() if node.state == "alive" and host not in busy]
                 hosts: Sequence[str | None] = [None] if command.on == "one" else alive
-                ids = [start(this, name, this.state.slot, host=host, at=due) for host in hosts]
+                ids = [start(role, name, role.state.slot, host=host, at=due) for host in hosts]
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
                     due -= 1  # so it stays due, until `start-deadline`
-                    unplaced_ts = known.unplaced_ts or this.now
+                    unplaced_ts = known.unplaced_ts or role.now
                     if known.last_ts != due:
-                        this.say(f"{name} cannot run: {why_not_startable(this, name, this.state.slot)}")
-        this.state.cron = {**this.state.cron, name: Cron(last_ts=due, run=run, unplaced_ts=unplaced_ts)}
+                        role.say(f"{name} cannot run: {why_not_startable(role, name, role.state.slot)}")
+        role.state.cron = {**role.state.cron, name: Cron(last_ts=due, run=run, unplaced_ts=unplaced_ts)}
 
 
 def _has_run(role: RoleRound, command: str, known: Cron, due: int) -> bool:
@@ -298,14 +298,14 @@ def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]
     return info
 
 
-def document(this: RoleRound) -> dict[str, list[dict[str, Any]]]:
+def document(role: RoleRound) -> dict[str, list[dict[str, Any]]]:
     """Return the runs under way, by host name."""
     found: dict[str, list[dict[str, Any]]] = {}
-    for id, run in sorted(this.state.runs.items()):
-        if this.sandbox is not None and run.stored_by is None and outcome(this, id) is None:
+    for id, run in sorted(role.state.runs.items()):
+        if role.sandbox is not None and run.stored_by is None and outcome(role, id) is None:
             job = {
                 "id": id,
-                "sandbox": this.sandbox,
+                "sandbox": role.sandbox,
                 "command": run.command,
                 "args": run.args,
                 "deadline": run.deadline_ts,

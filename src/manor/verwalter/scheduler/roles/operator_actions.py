@@ -46,7 +46,7 @@ class JobIsRunning(ActionRefused):
         self.run_id = run_id
 
 
-def apply(this: RoleRound, action: Action) -> str:
+def apply(role: RoleRound, action: Action) -> str:
     """Change the role's state; the text for the answer and the change log. Raises ActionRefused."""
     name = action.get("action")
     handler = _ACTIONS.get(name) if isinstance(name, str) else None
@@ -58,16 +58,16 @@ def apply(this: RoleRound, action: Action) -> str:
     may_start_empty = action.get("allow_empty") or []
     if not isinstance(may_start_empty, list) or not all(isinstance(daemon, str) for daemon in may_start_empty):
         raise ActionRefused("`allow_empty` has to be a list of daemons")
-    found = hazards_of_action(this, action, rollback.rollback_target(this))
+    found = hazards_of_action(role, action, rollback.rollback_target(role))
     hazards = [hazard.message for hazard in found if not hazard.is_waived_by(may_start_empty)]
     if "accepted_hazards" not in action:  # the client cannot ask its user, so it is warned, as a script is
         warnings = hazards
     else:
         _require_accepted(hazards, action["accepted_hazards"])
         warnings = []
-    text = handler(this, action)
+    text = handler(role, action)
     if may_start_empty and name in ("start_update", "force_version", "rollback", "allow_empty"):
-        database_stores.allow_empty(this, may_start_empty)
+        database_stores.allow_empty(role, may_start_empty)
     return "; warning: ".join([text, *warnings])
 
 

@@ -51,74 +51,74 @@ class Part:
     queries: dict[str, str] = field(default_factory=dict)
 
 
-def part_of(this: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
+def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
     """Return the role's output for this round. `newest` is the previous schedule."""
-    role, versions, state = this.declaration, this.versions, this.state
-    named = {*history(this)[-max(1, role.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
+    declaration, versions, state = role.declaration, role.versions, role.state
+    named = {*history(role)[-max(1, declaration.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     if state.watch is not None and state.watch.verdict.outcome in ("watching", "worse"):
         named |= {fallback.version for fallback in (state.watch.fallback, state.watch.earlier) if fallback is not None}
-    newest_ones = versions.newest_first[: role.keep_versions]
+    newest_ones = versions.newest_first[: declaration.keep_versions]
     alive = [name for name in versions.newest_first if name in newest_ones or name in named]
-    templates = _old_templates(this, newest)
+    templates = _old_templates(role, newest)
     images = {image for name in alive for image in versions.usable[name].images}
     images |= {one.image for slot in state.slots.values() for one in (*slot.daemons.values(), *slot.commands.values())}
     part: dict[str, Any] = {
-        **role.vars,
-        "template": role.template,
-        "sandbox": this.sandbox,
+        **declaration.vars,
+        "template": declaration.template,
+        "sandbox": role.sandbox,
         "version": state.version,
         "versions": alive,
         "unplaced": {key: one.unplaced for key, one in placed.items() if one.unplaced},
-        "info": {"title": role.title or this.name},
+        "info": {"title": declaration.title or role.name},
     }
-    part.setdefault("rollback_to", rollback_target(this))
-    part = {key: value for key, value in _details(this, placed).items() if value} | part  # `vars` may use these names
+    part.setdefault("rollback_to", rollback_target(role))
+    part = {key: value for key, value in _details(role, placed).items() if value} | part  # `vars` may use these names
     release = versions.usable.get(state.version)
     if release is not None and (project := read_project_section(release.project)):
         part["info"][PROJECT_KEY] = msgspec.to_builtins(project)
     if state.update is None and state.rejected_setups:
         part["info"]["error"] = RoleError.DECLARATION_ROLLED_BACK.value
     if state.update is not None:
-        part["update"] = _update(this)
-    elif this.waits_for:
-        part["waits_for"] = this.waits_for
+        part["update"] = _update(role)
+    elif role.waits_for:
+        part["waits_for"] = role.waits_for
     nodes = {
-        host: _on_node(this, host, newest) | ({"template": templates[host]} if host in templates else {})
+        host: _on_node(role, host, newest) | ({"template": templates[host]} if host in templates else {})
         for host in state.hosts
-        if host in this.nodes and this.nodes[host].state != "dead"
+        if host in role.nodes and role.nodes[host].state != "dead"
     }
-    reasons = _reasons(this, placed, newest) if explain else {}
-    return Part(part, nodes, plain(state), sorted(images), reasons, metric_queries(this))
+    reasons = _reasons(role, placed, newest) if explain else {}
+    return Part(part, nodes, plain(state), sorted(images), reasons, metric_queries(role))
 
 
-def removed_part(this: RoleRound) -> Part:
+def removed_part(role: RoleRound) -> Part:
     """Return the output for a removed role.
 
     A removed role stays listed: nodes that were down must still stop it, and its version names stay taken.
     """
-    state, prefix = this.state, f"{this.sandbox}/"
-    pins = {key: pin for key, pin in this.pins.items() if key.startswith(prefix) and pin.confirmed}
+    state, prefix = role.state, f"{role.sandbox}/"
+    pins = {key: pin for key, pin in role.pins.items() if key.startswith(prefix) and pin.confirmed}
     left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}  # its next deployment looks for them
-    declaration = this.declaration
-    role = {
-        **declaration.vars, "template": declaration.template, "sandbox": this.sandbox, "version": None,
+    declaration = role.declaration
+    variables = {
+        **declaration.vars, "template": declaration.template, "sandbox": role.sandbox, "version": None,
         "rollback_to": None, "versions": (state.removed or [])[: declaration.keep_versions], "unplaced": {},
         "volumes": left,
-        "info": {"title": f"{this.name} (removed)"}, **({"declared_by": "release"} if this.from_release else {}),
+        "info": {"title": f"{role.name} (removed)"}, **({"declared_by": "release"} if role.from_release else {}),
     }  # fmt: skip
     return Part(
-        role, {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts}, plain(state)
+        variables, {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts}, plain(state)
     )
 
 
-def metric_queries(this: RoleRound) -> dict[str, str]:
+def metric_queries(role: RoleRound) -> dict[str, str]:
     """Return the PromQL queries for autoscaling and for the health of an update, by name."""
     return (
-        health_query(this)
-        | watch_queries(this)
+        health_query(role)
+        | watch_queries(role)
         | {
-            f"{this.name}.{key}.scale": daemon.instances.autoscale.metric
-            for key, daemon in this.declaration.daemons.items()
+            f"{role.name}.{key}.scale": daemon.instances.autoscale.metric
+            for key, daemon in role.declaration.daemons.items()
             if isinstance(daemon.instances, Scaled)
         }
     )

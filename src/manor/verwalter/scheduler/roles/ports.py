@@ -56,19 +56,19 @@ class PortAllocator:
         others.pop(owner, None)
         return found.union(*others.values(), *[range(one.first, one.last + 1) for one in node.reserved_ports])
 
-    def room(self, this: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
+    def room(self, role: RoleRound, key: str, daemon: Daemon) -> dict[str, int]:
         """Return, by host name, how many instances can have a port of each range."""
         self._update_index()
         found, ranges = {}, [set(range(one.first, one.last + 1)) for one in daemon.ports.values()]
-        for host, node in this.nodes.items():
-            taken = self._taken(node, (this.name, key))
+        for host, node in role.nodes.items():
+            taken = self._taken(node, (role.name, key))
             found[host] = min(len(one) - len(one & taken) for one in ranges)
         return found
 
-    def give(self, this: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
+    def give(self, role: RoleRound, key: str, daemon: Daemon, placed: Placed) -> None:
         """Give new instances the lowest free number and ports, and record those of removed ones as released."""
         self._update_index()
-        before = this.state.ports.get(key, {})
+        before = role.state.ports.get(key, {})
         ports: Ports = {key: {}}
         own: dict[str, set[int]] = defaultdict(set)
         for slot, counts in placed.slots.items():
@@ -85,7 +85,7 @@ class PortAllocator:
             for host, count in counts.items():
                 here = ports[key][slot][host]
                 while len(here) < count:
-                    taken = self._taken(this.nodes[host], (this.name, key))
+                    taken = self._taken(role.nodes[host], (role.name, key))
                     index = next(str(number) for number in range(count) if str(number) not in here)
                     here[index] = {}
                     for variable, one in sorted(daemon.ports.items()):
@@ -95,7 +95,7 @@ class PortAllocator:
                             raise ManorError(f"{key}: no free port in {one.first}-{one.last} on {host}; widen `ports`")
                         here[index][variable] = port
                         own[host].add(here[index][variable])
-        this.state.ports = {**this.state.ports, **ports}
+        role.state.ports = {**role.state.ports, **ports}
 
 
 def _ports_of(role: RoleRound, key: str, slot: str, host: str) -> set[int]:

@@ -34,48 +34,48 @@ class Rebalancer:
     _crowded: list[tuple[RoleRound, Request]] = field(default_factory=list)
     _continued: Move | None = None
 
-    def withdraw(self, this: RoleRound) -> None:
+    def withdraw(self, role: RoleRound) -> None:
         """Complete the role's move, give it up, or set its extra instance aside."""
         plan = self.cluster.rebalancing
-        if plan is None or plan.move is None or plan.move.role != this.name:
+        if plan is None or plan.move is None or plan.move.role != role.name:
             return
         move = plan.move
-        counts = this.state.place.get(move.daemon, {}).get(this.state.slot, {})
+        counts = role.state.place.get(move.daemon, {}).get(role.state.slot, {})
         has_started = counts.get(move.target) == move.target_count
         is_valid = (
-            _is_movable(this, move.daemon)
+            _is_movable(role, move.daemon)
             and move.source in counts
-            and sum(counts.values()) - int(has_started) == this.wanted[move.daemon]
+            and sum(counts.values()) - int(has_started) == role.wanted[move.daemon]
             and all(_is_usable(self.nodes.get(host)) for host in (move.source, move.target))
         )
         on_target = {move.target: move.target_count}
-        if is_valid and has_started and _all_serve(this, move.daemon, on_target, since=move.started_ts):
+        if is_valid and has_started and _all_serve(role, move.daemon, on_target, since=move.started_ts):
             _remove_one(counts, move.source)
-            this.say(f"{move.daemon}: moved an instance from {move.source} to {move.target}")
+            role.say(f"{move.daemon}: moved an instance from {move.source} to {move.target}")
             return
         if has_started:
             _remove_one(counts, move.target)
-        deadline = move.started_ts + int(this.declaration.update.up_timeout * 1000)
+        deadline = move.started_ts + int(role.declaration.update.up_timeout * 1000)
         if is_valid and self.now < deadline:
             self._continued = move
-            this.wake(deadline)
+            role.wake(deadline)
         elif is_valid:
             plan.not_before[move.target] = self.now + _RETRY_MS
-            this.say(f"{move.daemon}: not ready on {move.target} in time, so the instance stays on {move.source}")
+            role.say(f"{move.daemon}: not ready on {move.target} in time, so the instance stays on {move.source}")
 
-    def restore(self, this: RoleRound, request: Request, placed: Placed) -> None:
+    def restore(self, role: RoleRound, request: Request, placed: Placed) -> None:
         """Add the extra instance of a move that goes on, and note the daemon if it shares a node with itself."""
-        slot = this.state.slot
+        slot = role.state.slot
         counts = placed.slots.get(slot, {})
         move = self._continued
-        if move is not None and (move.role, move.daemon) == (this.name, request.daemon):
+        if move is not None and (move.role, move.daemon) == (role.name, request.daemon):
             if find_move(request, slot, counts, self.nodes, self.room, [move.target]) is None:
                 self._continued = None
             else:
                 counts[move.target] = move.target_count
                 self.room.take(move.target, request.needs[slot])
-        if max(counts.values(), default=0) > 1 and not placed.unplaced and this.state.update is None:
-            self._crowded.append((this, request))
+        if max(counts.values(), default=0) > 1 and not placed.unplaced and role.state.update is None:
+            self._crowded.append((role, request))
 
     def plan(self, rounds: Container[str], wake: Callable[[int], None]) -> None:
         """Start the next move, in one of these roles. The state exists only while there is something to move."""

@@ -17,44 +17,44 @@ from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
 
-def rollback_target(this: RoleRound) -> str | None:
+def rollback_target(role: RoleRound) -> str | None:
     """Return the version that a rollback would lead to now."""
-    state, update = this.state, this.state.update
+    state, update = role.state, role.state.update
     if update is not None and not update.rollback:
         return state.slots[update.source].version
     if update is not None and update.switched_ts is None:
         return state.slots[update.growing].version
     broken = {version for version, failure in state.failed.items() if not (failure.manual or failure.dead_nodes)}
     return next(
-        (one for one in reversed(slots.history(this)) if one in this.versions.usable and one not in broken), None
+        (one for one in reversed(slots.history(role)) if one in role.versions.usable and one not in broken), None
     )
 
 
-def roll_back(this: RoleRound) -> None:
+def roll_back(role: RoleRound) -> None:
     """Roll back at an operator's request. Repeating it while it is under way changes nothing."""
-    update = this.state.update
+    update = role.state.update
     if update is not None and not (update.rollback and update.switched_ts is not None):
         if not update.backward and not update.rollback:
-            revert_update(this, None)
+            revert_update(role, None)
         return
-    for role in [this, *(one for one in this.partners if one.state.version == this.state.version)]:
-        if role.state.update is not None and role.state.update.switched_ts is not None:
-            slots.finish(role, role.state.update.target)
-        if role.state.update is None and (version := rollback_target(role)) is not None:
-            _return_to(role, version)
+    for member in [role, *(one for one in role.partners if one.state.version == role.state.version)]:
+        if member.state.update is not None and member.state.update.switched_ts is not None:
+            slots.finish(member, member.state.update.target)
+        if member.state.update is None and (version := rollback_target(member)) is not None:
+            _return_to(member, version)
 
 
-def can_return_to(this: RoleRound, version: str) -> bool:
-    return version in slots.history(this) and version in this.versions.usable
+def can_return_to(role: RoleRound, version: str) -> bool:
+    return version in slots.history(role) and version in role.versions.usable
 
 
-def roll_back_to(this: RoleRound, version: str, failure: Failure | None = None) -> None:
+def roll_back_to(role: RoleRound, version: str, failure: Failure | None = None) -> None:
     """Roll back to any version of the history, while no update runs. Partners that had it go along.
 
     Without `failure`, an operator asked for it.
     """
-    for role in _returning_roles(this, version):
-        _return_to(role, version, failure)
+    for member in _returning_roles(role, version):
+        _return_to(member, version, failure)
 
 
 def _returning_roles(role: RoleRound, version: str) -> list[RoleRound]:
@@ -75,19 +75,19 @@ def _return_to(role: RoleRound, version: str, failure: Failure | None = None) ->
         slots.reject(role, role.state.version, failure or by_operator)
 
 
-def fail_update(this: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
+def fail_update(role: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
     """Roll back or pause, as `on-failure` says. `entries`: whose logs explain it, if not the new instances'."""
-    update = this.state.update
+    update = role.state.update
     assert update is not None
-    if lost := _volumes_on_dead_nodes(this):
+    if lost := _volumes_on_dead_nodes(role):
         why += "".join(f"; volume {volume} is on {host}, which is dead" for volume, host in lost.items())
     if update.only_migrations:  # there is nothing to undo
-        this.state.restart_error = why
-        slots.finish(this, update.source)
-    elif this.declaration.update.on_failure == "pause":
-        pause_update(this, why)
+        role.state.restart_error = why
+        slots.finish(role, update.source)
+    elif role.declaration.update.on_failure == "pause":
+        pause_update(role, why)
     else:
-        revert_update(this, why, entries or this.failing_entries(update.target))
+        revert_update(role, why, entries or role.failing_entries(update.target))
 
 
 def _volumes_on_dead_nodes(role: RoleRound) -> dict[str, str]:
@@ -106,26 +106,26 @@ def _volumes_on_dead_nodes(role: RoleRound) -> dict[str, str]:
     return {volume: host for volume, host in sorted(pinned_hosts(role).items()) if volume in volumes and host in dead}
 
 
-def pause_update(this: RoleRound, why: str) -> None:
-    update = this.state.update
+def pause_update(role: RoleRound, why: str) -> None:
+    update = role.state.update
     assert update is not None
-    update.paused_ts, update.reason = this.now, why
-    this.say(f"update paused: {why}")
+    update.paused_ts, update.reason = role.now, why
+    role.say(f"update paused: {why}")
 
 
-def revert_update(this: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
+def revert_update(role: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
     """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it.
 
     Only an operator may take data away from a service, so otherwise such an update is paused instead.
     """
-    obstacle = None if why is None else volume_obstacle(this, this.state.version)
+    obstacle = None if why is None else volume_obstacle(role, role.state.version)
     if obstacle is not None:
-        pause_update(this, f"{why}; it is not rolled back, because {obstacle}; {_describe_choices(this)}")
+        pause_update(role, f"{why}; it is not rolled back, because {obstacle}; {_describe_choices(role)}")
         return
-    partners = _updating_partners(this)
-    _revert(this, why, entries)
+    partners = _updating_partners(role)
+    _revert(role, why, entries)
     for partner in partners:
-        _revert(partner, None if why is None else f"{this.name} failed: {why}", ())
+        _revert(partner, None if why is None else f"{role.name} failed: {why}", ())
 
 
 def _describe_choices(role: RoleRound) -> str:
@@ -135,12 +135,14 @@ def _describe_choices(role: RoleRound) -> str:
     return f"`manor rollback -p {role.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"
 
 
-def volume_obstacle(this: RoleRound, version: str) -> str | None:
+def volume_obstacle(role: RoleRound, version: str) -> str | None:
     """Return what a rollback would do to data: that of the running update, or without one, that to `version`."""
-    if this.state.update is not None:
-        hazards = [hazard for role in [this, *_updating_partners(this)] for hazard in hazards_of_revert(role)]
+    if role.state.update is not None:
+        hazards = [hazard for member in [role, *_updating_partners(role)] for hazard in hazards_of_revert(member)]
     else:
-        hazards = [hazard for role in _returning_roles(this, version) for hazard in hazards_of_change(role, version)]
+        hazards = [
+            hazard for member in _returning_roles(role, version) for hazard in hazards_of_change(member, version)
+        ]
     return hazards[0].consequence if hazards else None
 
 

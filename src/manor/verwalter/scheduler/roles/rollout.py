@@ -40,48 +40,48 @@ RETRY_MS: Final = (1_000, 10_000)  # of the commands before a first version: dou
 EVERYTHING: Final = Step(share=100.0)
 
 
-def advance(this: RoleRound) -> None:
+def advance(role: RoleRound) -> None:
     """Let the update go on as far as it may in this round."""
-    update, settings = this.state.update, this.declaration.update
+    update, settings = role.state.update, role.declaration.update
     assert update is not None
-    track_previous_owner(this, update)
-    note_failing_checks(this, update)
+    track_previous_owner(role, update)
+    note_failing_checks(role, update)
     if update.paused_ts is not None:
-        this.waits_for = f"paused{f': {update.reason}' if update.reason else ''}"
+        role.waits_for = f"paused{f': {update.reason}' if update.reason else ''}"
         if settings.pause_limit is None:
             return
         ends_at = update.paused_ts + int(settings.pause_limit * 1000)
-        this.wake(ends_at)
-        if this.now < ends_at:
+        role.wake(ends_at)
+        if role.now < ends_at:
             return
-        revert_update(this, "it was paused for too long")
-    if has_locked_volume(this):
-        _suspend_timeout(this, update)
+        revert_update(role, "it was paused for too long")
+    if has_locked_volume(role):
+        _suspend_timeout(role, update)
     if update.only_migrations and not update.backward:
-        _run_only_migrations(this, update)
+        _run_only_migrations(role, update)
         return
-    if not update.backward and awaits_baseline(this):
+    if not update.backward and awaits_baseline(role):
         return
-    empty = find_empty_start(this)
-    if empty is not None and not is_database_initializing(this, besides=empty.daemon):
+    empty = find_empty_start(role)
+    if empty is not None and not is_database_initializing(role, besides=empty.daemon):
         # Whatever `on-failure` says: there is nothing to inspect, and the service is down until the rollback.
-        revert_update(this, empty.reason, [this.entry(empty.daemon, update.target)])
-    elif (fault := find_safe_rollback(this)) is not None:
-        fail_update(this, fault)
-    elif (daemon := initializing_daemon(this)) is not None:
-        this.waits_for = describe_patience(this, daemon)
-        _suspend_timeout(this, update)
-    elif not update.backward and (trouble := final_failure(this, update.target) or why_unhealthy(this)):
-        fail_update(this, trouble)
-    if this.state.update is None or update.paused_ts is not None or awaits_health(this):
+        revert_update(role, empty.reason, [role.entry(empty.daemon, update.target)])
+    elif (fault := find_safe_rollback(role)) is not None:
+        fail_update(role, fault)
+    elif (daemon := initializing_daemon(role)) is not None:
+        role.waits_for = describe_patience(role, daemon)
+        _suspend_timeout(role, update)
+    elif not update.backward and (trouble := final_failure(role, update.target) or why_unhealthy(role)):
+        fail_update(role, trouble)
+    if role.state.update is None or update.paused_ts is not None or awaits_health(role):
         return
     if update.switched_ts is not None:
-        _keep_old(this, update)
+        _keep_old(role, update)
         return
-    if not update.backward and not _waits_for_migrations(this):
-        _go_forward(this, update)
-    if update.backward and this.state.update is update and _reached(this, update.source, 100.0):
-        finish(this, update.source)
+    if not update.backward and not _waits_for_migrations(role):
+        _go_forward(role, update)
+    if update.backward and role.state.update is update and _reached(role, update.source, 100.0):
+        finish(role, update.source)
 
 
 def _suspend_timeout(role: RoleRound, update: Update) -> None:
@@ -282,9 +282,9 @@ def _describe_wait(role: RoleRound, daemon: str, slot: str) -> str:
     return f"{subject} to stay up"
 
 
-def units(this: RoleRound, daemon: str) -> int:
+def units(role: RoleRound, daemon: str) -> int:
     """Return what goals count: instances, or nodes for a `per-node` daemon."""
-    return len(this.hosts[daemon]) if daemon in this.hosts else this.wanted[daemon]
+    return len(role.hosts[daemon]) if daemon in role.hosts else role.wanted[daemon]
 
 
 def part(whole: int, share: float) -> int:
@@ -332,23 +332,23 @@ def _waits_for_images(role: RoleRound, update: Update, slot: str) -> bool:
 # Completion.
 
 
-def complete(this: RoleRound) -> None:
+def complete(role: RoleRound) -> None:
     """End an update whose new instances are all ready, once those of the role's partners are too."""
-    update = this.state.update
-    if update is None or not this.complete:
+    update = role.state.update
+    if update is None or not role.complete:
         return
-    for other in this.partners if this.incoming_version is not None else ():
-        if will_join(other, this) or (other.incoming_version not in (None, other.state.version) and not other.complete):
-            this.waits_for = f"the update of {other.name}"
+    for other in role.partners if role.incoming_version is not None else ():
+        if will_join(other, role) or (other.incoming_version not in (None, other.state.version) and not other.complete):
+            role.waits_for = f"the update of {other.name}"
             return
-    if this.declaration.update.strategy != "blue-green":
-        finish(this, update.target)
+    if role.declaration.update.strategy != "blue-green":
+        finish(role, update.target)
         return
-    source = this.state.version
-    activate(this, update.target, auto=update.auto)
-    update.switched_ts = this.state.version_ts = this.now
-    this.say(f"switched {source} -> {this.state.version}")
-    _keep_old(this, update)
+    source = role.state.version
+    activate(role, update.target, auto=update.auto)
+    update.switched_ts = role.state.version_ts = role.now
+    role.say(f"switched {source} -> {role.state.version}")
+    _keep_old(role, update)
 
 
 def _keep_old(role: RoleRound, update: Update) -> None:
@@ -379,53 +379,53 @@ def _still_waits_for_images(update: Update, now: int) -> bool:
 # Before a first version.
 
 
-def prepare_first(this: RoleRound) -> bool:
+def prepare_first(role: RoleRound) -> bool:
     """Run a first version's migrations; True when they are done. They are retried while the database starts."""
-    state, steps = this.state, this.declaration.steps
+    state, steps = role.state, role.declaration.steps
     while state.preparing_ts is not None:
-        if _waits_for_migrations(this):
+        if _waits_for_migrations(role):
             return False
         step = steps[state.preparing] if state.preparing < len(steps) else EVERYTHING
         if step.run is None:
             state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = None, 0, None, 0
             return True
-        ended = jobs.outcome(this, state.preparing_run) if state.preparing_run is not None else None
+        ended = jobs.outcome(role, state.preparing_run) if state.preparing_run is not None else None
         if ended is not None and ended.ok:
             state.preparing, state.preparing_run = state.preparing + 1, None
             state.preparing_ts, state.preparing_tries = 0, 0
             continue
-        this.waits_for = f"{step.run}{f', which failed: {ended.text}' if ended is not None else ''}"
+        role.waits_for = f"{step.run}{f', which failed: {ended.text}' if ended is not None else ''}"
         if state.preparing_run is not None and ended is None:
             return False
-        if down := [daemon for daemon in this.declaration.commands[step.run].after if not _is_up(this, daemon)]:
-            this.waits_for = f"{down[0]}, which {step.run} needs"
+        if down := [daemon for daemon in role.declaration.commands[step.run].after if not _is_up(role, daemon)]:
+            role.waits_for = f"{down[0]}, which {step.run} needs"
             return False
-        if (earlier := jobs.unfinished_run(this, step.run)) is not None:
-            this.waits_for = earlier
+        if (earlier := jobs.unfinished_run(role, step.run)) is not None:
+            role.waits_for = earlier
             return False
         retry_ts = state.preparing_ts + min(RETRY_MS[0] << state.preparing_tries, RETRY_MS[1])
-        if this.now < retry_ts:
-            this.wake(retry_ts)
+        if role.now < retry_ts:
+            role.wake(retry_ts)
             return False
-        state.preparing_run = jobs.start_step(this, step.run, state.slot)
+        state.preparing_run = jobs.start_step(role, step.run, state.slot)
         if state.preparing_run is None:
-            this.waits_for = f"{step.run}: {jobs.why_not_startable(this, step.run, state.slot)}"
+            role.waits_for = f"{step.run}: {jobs.why_not_startable(role, step.run, state.slot)}"
             return False  # a node's report will trigger the next round
-        state.preparing_ts, state.preparing_tries = this.now, min(state.preparing_tries + 1, 10)
+        state.preparing_ts, state.preparing_tries = role.now, min(state.preparing_tries + 1, 10)
         return False
     return True
 
 
-def needed_first(this: RoleRound) -> list[str]:
+def needed_first(role: RoleRound) -> list[str]:
     """Return the daemons that start before a first version's migrations, because those depend on them.
 
     One that is ready already, because `manor run` has started it, keeps running too.
     """
-    commands = migrations_of(this)[: this.state.preparing + 1]
-    needed = [daemon for name in commands for daemon in this.declaration.commands[name].after]
-    slot = this.state.slot
-    ready = [name for name in this.declaration.daemons if this.ready(name, slot, this.placed(name, slot), any_age=True)]
-    return this.declaration.with_dependencies([*needed, *ready])
+    commands = migrations_of(role)[: role.state.preparing + 1]
+    needed = [daemon for name in commands for daemon in role.declaration.commands[name].after]
+    slot = role.state.slot
+    ready = [name for name in role.declaration.daemons if role.ready(name, slot, role.placed(name, slot), any_age=True)]
+    return role.declaration.with_dependencies([*needed, *ready])
 
 
 def _clock(moment_ms: int) -> str:

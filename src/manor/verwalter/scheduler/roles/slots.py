@@ -23,69 +23,69 @@ HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
 _FAILURES_KEPT: Final = 20
 
 
-def begin(this: RoleRound, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
+def begin(role: RoleRound, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
     """Start an update to a version, possibly the current one. Daemons in `restart` are replaced even if unchanged."""
-    state, target = this.state, other_slot(this.state.slot)
+    state, target = role.state, other_slot(role.state.slot)
     state.restart_error = None
-    served = has_served(this, any_age=True)  # a script may deploy again within `min-age`
+    served = has_served(role, any_age=True)  # a script may deploy again within `min-age`
     state.place = {
         daemon: {state.slot: slots[state.slot]} for daemon, slots in state.place.items() if state.slot in slots
     }
     if not served:  # nothing to protect, and an entry that lithos refuses would block the new ones too
-        replace(this, target, version, auto=auto, restart=restart)
+        replace(role, target, version, auto=auto, restart=restart)
         state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = 0, 0, None, 0
         return
-    _fill(this, target, version, restart=restart)
+    _fill(role, target, version, restart=restart)
     state.update = Update(
-        id=f"{this.now}-{version}",
+        id=f"{role.now}-{version}",
         source=state.slot,
         target=target,
-        started_ts=this.now,
-        step_ts=this.now,
-        goal_ts=this.now,
+        started_ts=role.now,
+        step_ts=role.now,
+        goal_ts=role.now,
         auto=auto,
     )
-    this.refresh_role()
+    role.refresh_role()
 
 
-def replace(this: RoleRound, slot: str, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
+def replace(role: RoleRound, slot: str, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
     """Switch to a version at once, without an update."""
-    state = this.state
+    state = role.state
     if slot not in state.slots or state.slots[slot].version != version:
-        _fill(this, slot, version, restart=restart)
+        _fill(role, slot, version, restart=restart)
     unproven = state.unproven or version != state.version
-    activate(this, slot, auto=auto)
-    state.unproven, state.came_up_ts, state.version_ts = unproven, None, this.now
-    _drop_other(this)
+    activate(role, slot, auto=auto)
+    state.unproven, state.came_up_ts, state.version_ts = unproven, None, role.now
+    _drop_other(role)
 
 
-def finish(this: RoleRound, slot: str) -> None:
+def finish(role: RoleRound, slot: str) -> None:
     """End the update on its target slot, or on its source after a rollback."""
-    state, update = this.state, this.state.update
+    state, update = role.state, role.state.update
     assert update is not None
     source, target = (state.slots[one].version for one in (update.source, update.target))
-    activate(this, slot, auto=update.auto)
+    activate(role, slot, auto=update.auto)
     if slot == update.target:
-        state.version_ts, state.rejected_setups = this.now, {}
-        this.say(f"updated {source} -> {target}" if source != target else f"all instances of {target} are new")
+        state.version_ts, state.rejected_setups = role.now, {}
+        role.say(f"updated {source} -> {target}" if source != target else f"all instances of {target} are new")
     elif update.only_migrations:
-        this.say(f"the migrations of {source} have ended: {state.restart_error or 'done'}")
+        role.say(f"the migrations of {source} have ended: {state.restart_error or 'done'}")
     else:
-        this.say(f"back on {source}")
-    _drop_other(this)
+        role.say(f"back on {source}")
+    _drop_other(role)
 
 
-def activate(this: RoleRound, slot: str, *, auto: bool) -> None:
+def activate(role: RoleRound, slot: str, *, auto: bool) -> None:
     """Make a slot's version the current one. Instances of unchanged daemons move to it, in the books only."""
-    state = this.state
-    for daemon in filter(this.is_unchanged, state.slots[slot].daemons):
+    state = role.state
+    for daemon in filter(role.is_unchanged, state.slots[slot].daemons):
         if state.slot in state.place.get(daemon, {}):
             state.place[daemon] = {slot: state.place[daemon][state.slot]}
         if state.slot in state.ports.get(daemon, {}):
             state.ports[daemon] = {slot: state.ports[daemon][state.slot]}
     state.slot = slot
     if state.slots[slot].version != state.version:
-        _record(this, state.slots[slot].version, auto=auto)
+        _record(role, state.slots[slot].version, auto=auto)
 
 
 def _fill(role: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
@@ -119,9 +119,9 @@ def _drop_other(role: RoleRound) -> None:
 # Which versions have served.
 
 
-def history(this: RoleRound) -> list[str]:
+def history(role: RoleRound) -> list[str]:
     """Return the versions that served before the current one and were not rolled back, oldest first."""
-    return [*this.state.earlier, this.state.previous] if this.state.previous is not None else []
+    return [*role.state.earlier, role.state.previous] if role.state.previous is not None else []
 
 
 def _record(role: RoleRound, version: str, *, auto: bool) -> None:
@@ -143,39 +143,39 @@ def _record(role: RoleRound, version: str, *, auto: bool) -> None:
     state.failed.pop(version, None)
 
 
-def forget(this: RoleRound, version: str) -> None:
+def forget(role: RoleRound, version: str) -> None:
     """Take a version out of the history, so that no rollback leads to it."""
-    stack = [served for served in history(this) if served != version]
-    this.state.earlier = stack[:-1]
-    this.state.previous = stack[-1] if stack else None
+    stack = [served for served in history(role) if served != version]
+    role.state.earlier = stack[:-1]
+    role.state.previous = stack[-1] if stack else None
 
 
-def reject(this: RoleRound, version: str, failure: Failure) -> None:
+def reject(role: RoleRound, version: str, failure: Failure) -> None:
     """Keep automatic updates away from a version until an operator starts it again."""
-    known = {name: one for name, one in this.state.failed.items() if name in this.versions.usable}
-    if is_manual(this):  # nothing starts the older ones again, and the release log keeps their reasons
-        needed = {*sorted(known, key=lambda name: known[name].ts)[-_FAILURES_KEPT:], *history(this)}
+    known = {name: one for name, one in role.state.failed.items() if name in role.versions.usable}
+    if is_manual(role):  # nothing starts the older ones again, and the release log keeps their reasons
+        needed = {*sorted(known, key=lambda name: known[name].ts)[-_FAILURES_KEPT:], *history(role)}
         known = {name: one for name, one in known.items() if name in needed}
-    this.state.failed = known | {version: failure}
+    role.state.failed = known | {version: failure}
 
 
-def is_manual(this: RoleRound) -> bool:
+def is_manual(role: RoleRound) -> bool:
     """Return whether only operators change the role's version."""
-    policy, override = this.declaration.version, this.state.auto_update
+    policy, override = role.declaration.version, role.state.auto_update
     return not isinstance(policy, Pin) and not (override[0] if override is not None else policy == "latest")
 
 
-def has_served(this: RoleRound, *, any_age: bool = False) -> bool:
+def has_served(role: RoleRound, *, any_age: bool = False) -> bool:
     """Return whether an instance of the role was ever ready, if it has any. Also records that in the state."""
-    state = this.state
+    state = role.state
     if state.preparing_ts is not None:  # only what the first migrations need is running
         return False
-    if this.is_setup_release(state.version):  # so nothing is ever rolled back to it
+    if role.is_setup_release(state.version):  # so nothing is ever rolled back to it
         return False
     if state.unproven or not state.served:
-        ready = _ready_counts(this, any_age=any_age)
-        _note_coming_up(this)
-        is_proven = not this.declaration.daemons or (bool(ready) and all(ready)) or _has_lasted(this, any_age=any_age)
+        ready = _ready_counts(role, any_age=any_age)
+        _note_coming_up(role)
+        is_proven = not role.declaration.daemons or (bool(ready) and all(ready)) or _has_lasted(role, any_age=any_age)
         state.served = state.served or is_proven or any(ready)
         if is_proven:
             state.unproven, state.came_up_ts = False, None
@@ -226,10 +226,10 @@ def _has_lasted(role: RoleRound, *, any_age: bool) -> bool:
     return role.now >= proven_at
 
 
-def is_lost(this: RoleRound) -> bool:
+def is_lost(role: RoleRound) -> bool:
     """Return whether no instance of some daemon serves, old or new: the version before may never have come up."""
-    for daemon in this.declaration.daemons:
-        placed = {slot: this.placed(daemon, slot) for slot in this.state.slots}
-        if any(placed.values()) and not any(this.ready(daemon, slot, hosts) for slot, hosts in placed.items()):
+    for daemon in role.declaration.daemons:
+        placed = {slot: role.placed(daemon, slot) for slot in role.state.slots}
+        if any(placed.values()) and not any(role.ready(daemon, slot, hosts) for slot, hosts in placed.items()):
             return True
     return False

@@ -25,29 +25,29 @@ WINDOW_MS_MIN: Final = 4_000  # two of cantal's samples
 _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?:[0-9]+(?:ms|[smhdw]))+)")
 
 
-def health_query(this: RoleRound) -> dict[str, str]:
+def health_query(role: RoleRound) -> dict[str, str]:
     """Return the query to evaluate during an update and its watch, by its name; empty if there is none, or none yet."""
-    update, health = this.state.update, this.declaration.update.health
-    watch = this.state.watch
+    update, health = role.state.update, role.declaration.update.health
+    watch = role.state.watch
     watched = watch.changed if watch is not None and watch.verdict.outcome == "watching" else []
-    if this.sandbox is None or (update is None and not watched) or (health and this.is_leaving_bad_release):
+    if role.sandbox is None or (update is None and not watched) or (health and role.is_leaving_bad_release):
         return {}
     text = None
     if health is not None:
-        text = _own_samples_only(this, health.metric)
+        text = _own_samples_only(role, health.metric)
     elif update is not None:
-        text = _own_samples_only(this, _shortened(FAILURES.format(sandbox=this.sandbox), this.now - update.started_ts))
+        text = _own_samples_only(role, _shortened(FAILURES.format(sandbox=role.sandbox), role.now - update.started_ts))
     if text is None:
         return {}
-    new = this.state.slot if update is None else update.target
+    new = role.state.slot if update is None else update.target
     for word, slot in (("$new", new), ("$old", other_slot(new))):
         by_suffix: dict[str, list[str]] = {}
-        daemons = watched if update is None else this.changed_daemons(slot)
-        for daemon in daemons if health is not None else _without_excused(this, daemons):
-            by_suffix.setdefault(this.suffix(daemon, slot), []).append(daemon)
+        daemons = watched if update is None else role.changed_daemons(slot)
+        for daemon in daemons if health is not None else _without_excused(role, daemons):
+            by_suffix.setdefault(role.suffix(daemon, slot), []).append(daemon)
         patterns = (f"({'|'.join(names)})-{suffix}(-[0-9]+)?" for suffix, names in by_suffix.items())
         text = text.replace(word, "|".join(patterns) or "-")
-    return {f"{this.name}.health": text}
+    return {f"{role.name}.health": text}
 
 
 def _without_excused(role: RoleRound, daemons: list[str]) -> list[str]:
@@ -56,17 +56,17 @@ def _without_excused(role: RoleRound, daemons: list[str]) -> list[str]:
     return [daemon for daemon in daemons if update is None or daemon not in update.excused_starts]
 
 
-def track_previous_owner(this: RoleRound, update: Update) -> None:
+def track_previous_owner(role: RoleRound, update: Update) -> None:
     """Track whether an earlier release still uses the update's entry names.
 
     A slow node still runs a release that was rolled back. That is retired once it is gone, or after `up-timeout`.
     """
     was_in_use = update.names_in_use
-    is_recent = this.now < update.started_ts + this.declaration.update.up_timeout * 1000
-    daemons = this.changed_daemons(update.target)
-    update.names_in_use = is_recent and any(this.has_failing_predecessor(name, update.target) for name in daemons)
+    is_recent = role.now < update.started_ts + role.declaration.update.up_timeout * 1000
+    daemons = role.changed_daemons(update.target)
+    update.names_in_use = is_recent and any(role.has_failing_predecessor(name, update.target) for name in daemons)
     if was_in_use and not update.names_in_use:
-        this.state.retired_ts = this.now
+        role.state.retired_ts = role.now
 
 
 def _own_samples_only(role: RoleRound, query: str) -> str | None:
@@ -91,15 +91,15 @@ def _shortened(query: str, at_most_ms: int) -> str:
     return _NEW_RANGE.sub(shorten, query)
 
 
-def why_unhealthy(this: RoleRound) -> str | None:
+def why_unhealthy(role: RoleRound) -> str | None:
     """Return why the new instances fail the health check; None if they pass, or there is no result."""
-    health, value = this.declaration.update.health, this.load("health")
+    health, value = role.declaration.update.health, role.load("health")
     most = health.max if health is not None else FAILURES_MAX
-    if value is not None and value > most and health_query(this):
+    if value is not None and value > most and health_query(role):
         if health is None:  # `increase` extrapolates, so the value is no whole number
             return "its new instances keep failing"
         return f"{value:g} failures, at most {most:g} are allowed"
-    if health is None and _has_crash_loop(this):
+    if health is None and _has_crash_loop(role):
         return "its new instances keep failing"
     return None
 
@@ -116,18 +116,18 @@ def _has_crash_loop(role: RoleRound) -> bool:
     )
 
 
-def awaits_health(this: RoleRound) -> bool:
+def awaits_health(role: RoleRound) -> bool:
     """Return whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
-    update = this.state.update
+    update = role.state.update
     if (
-        this.declaration.update.health is None
-        or this.sandbox is None
+        role.declaration.update.health is None
+        or role.sandbox is None
         or update is None
         or update.backward
         or update.rollback
     ):
         return False
-    error = this.troubles.get(f"{this.name}.health") if health_query(this) else "the previous update has just ended"
+    error = role.troubles.get(f"{role.name}.health") if health_query(role) else "the previous update has just ended"
     if error is not None:
-        this.waits_for = f"the health query: {error}"
+        role.waits_for = f"the health query: {error}"
     return error is not None

@@ -15,33 +15,33 @@ from manor.volumes.hazards import HazardKind, VolumeHazard, find_hazards
 _SERVED_AFTER_MS: Final = 3_000  # without a health check, even an instance that crashes at its start is briefly ready
 
 
-def is_earlier(this: RoleRound, version: str) -> bool:
+def is_earlier(role: RoleRound, version: str) -> bool:
     """Return whether a change to the version would be a rollback."""
-    return version in slots.history(this) or version_key(version) < version_key(this.state.version)
+    return version in slots.history(role) or version_key(version) < version_key(role.state.version)
 
 
-def hazards_of_change(this: RoleRound, version: str) -> list[VolumeHazard]:
+def hazards_of_change(role: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going from the current version to another."""
-    current = _metadata(this, this.state.version)
-    wanted = _metadata(this, version)
+    current = _metadata(role, role.state.version)
+    wanted = _metadata(role, version)
     hazards = find_hazards(
-        this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=is_earlier(this, version)
+        role.sandbox or "", current, wanted, existing_volumes(role), is_rollback=is_earlier(role, version)
     )
-    stores = this.state.used_stores()
-    return [hazard for hazard in hazards if not hazard.is_mistaken(this.state.without_data, stores)]
+    stores = role.state.used_stores()
+    return [hazard for hazard in hazards if not hazard.is_mistaken(role.state.without_data, stores)]
 
 
-def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
+def hazards_of_revert(role: RoleRound) -> list[VolumeHazard]:
     """Return the hazards of undoing the running update.
 
     Only a daemon that has served has new data. One that the update adds may be removed again, which keeps its volume:
     a new cache must not keep a broken site from being rolled back.
     """
-    update = this.state.update
+    update = role.state.update
     if update is None or update.backward or not update.served:
         return []
-    source = this.state.slots[update.source]
-    target = this.state.slots[update.target]
+    source = role.state.slots[update.source]
+    target = role.state.slots[update.target]
 
     def has_new_data(hazard: VolumeHazard) -> bool:
         if hazard.kind is HazardKind.DELETED or hazard.service not in update.served:
@@ -49,25 +49,27 @@ def hazards_of_revert(this: RoleRound) -> list[VolumeHazard]:
         is_added = hazard.kind is HazardKind.UNMOUNTED and hazard.service not in source.daemons
         return not is_added
 
-    current = _metadata(this, target.version)
-    wanted = _metadata(this, source.version)
-    hazards = find_hazards(this.sandbox or "", current, wanted, existing_volumes(this), is_rollback=True)
+    current = _metadata(role, target.version)
+    wanted = _metadata(role, source.version)
+    hazards = find_hazards(role.sandbox or "", current, wanted, existing_volumes(role), is_rollback=True)
     return list(filter(has_new_data, hazards))
 
 
-def hazards_of_action(this: RoleRound, action: Mapping[str, Any], rollback_target: str | None) -> list[VolumeHazard]:
+def hazards_of_action(role: RoleRound, action: Mapping[str, Any], rollback_target: str | None) -> list[VolumeHazard]:
     """Return the hazards of an operator's action, also for the linked roles that would go along."""
     name = action.get("action")
     if name not in ("start_update", "force_version", "rollback", "revert"):
         return []
     version = action.get("version") or rollback_target
-    update = this.state.update
-    roles = [this, *this.partners]
-    if update is not None and (name == "revert" or version == this.state.slots[update.source].version):
-        return [hazard for role in roles for hazard in hazards_of_revert(role)]
+    update = role.state.update
+    roles = [role, *role.partners]
+    if update is not None and (name == "revert" or version == role.state.slots[update.source].version):
+        return [hazard for member in roles for hazard in hazards_of_revert(member)]
     if name == "revert" or not isinstance(version, str):
         return []
-    return [hazard for role in roles if version in role.versions.usable for hazard in _hazards_of_jump(role, version)]
+    return [
+        hazard for member in roles if version in member.versions.usable for hazard in _hazards_of_jump(member, version)
+    ]
 
 
 def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
@@ -87,14 +89,14 @@ def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
     return [*before, *(hazard for hazard in after if hazard.service in update.served)]
 
 
-def record_served(this: RoleRound, update: Update) -> None:
+def record_served(role: RoleRound, update: Update) -> None:
     """Note which new daemons have served. By the time that the update fails, they may be down."""
-    for daemon in this.changed_daemons(update.target):
-        setup = this.state.slots[update.target].daemons[daemon]
+    for daemon in role.changed_daemons(update.target):
+        setup = role.state.slots[update.target].daemons[daemon]
         if daemon in update.served or not (setup.volumes or setup.shipped_volumes):
             continue
-        hosts = this.placed(daemon, update.target)
-        if this.ready(daemon, update.target, hosts, age_ms=_SERVED_AFTER_MS):
+        hosts = role.placed(daemon, update.target)
+        if role.ready(daemon, update.target, hosts, age_ms=_SERVED_AFTER_MS):
             update.served = [*update.served, daemon]
 
 

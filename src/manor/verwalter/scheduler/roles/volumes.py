@@ -21,9 +21,9 @@ from manor.volumes.policy import placement
 from manor.volumes.policy.copies import stale_holders
 
 
-def locate(this: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
+def locate(role: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:
     """Return where a daemon or command must run because of its volumes; None if it may run anywhere."""
-    return _locate(this, setup, lambda pin: is_daemon and _lock_awaits_job(this, pin))
+    return _locate(role, setup, lambda pin: is_daemon and _lock_awaits_job(role, pin))
 
 
 def locate_daemon(role: RoleRound, daemon: str, slot: str) -> Location | None:

@@ -26,20 +26,20 @@ _BASELINE_MS: Final = 1_800_000
 _DRAINED_WITHIN_MS: Final = 3_000
 
 
-def follow_updates(this: RoleRound, roles: Iterable[RoleRound]) -> None:
+def follow_updates(role: RoleRound, roles: Iterable[RoleRound]) -> None:
     """Bring the watch in line with what has happened to the role's versions. Idempotent."""
-    state = this.state
+    state = role.state
     update = state.update
-    if update is not None and this.incoming_version is not None:
-        record_served(this, update)
-    if update is not None and this.incoming_version is not None and not update.rollback:
+    if update is not None and role.incoming_version is not None:
+        record_served(role, update)
+    if update is not None and role.incoming_version is not None and not update.rollback:
         is_watched = state.watch is not None and state.watch.verdict.since == update.started_ts
         if not is_watched and update.switched_ts is None:
-            _begin(this, update, roles)
+            _begin(role, update, roles)
     if state.watch is not None:
-        _follow(this, state.watch)
+        _follow(role, state.watch)
     if state.previous_watch is not None and update is None:
-        _follow_previous(this, state.previous_watch)
+        _follow_previous(role, state.previous_watch)
 
 
 def _begin(role: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:

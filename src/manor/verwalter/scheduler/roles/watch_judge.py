@@ -34,63 +34,63 @@ class _Finding(NamedTuple):
     standing: rule.Standing
 
 
-def judge_release(this: RoleRound, roles: Iterable[RoleRound], died: Mapping[str, int]) -> None:
+def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str, int]) -> None:
     """Judge the watched release. `died` says when each dead node was found so."""
-    watch = this.state.watch
+    watch = role.state.watch
     if watch is None or watch.verdict.outcome != "watching":
         return
-    watch.changed_behind = _changed_behind(this, watch)
-    assessment = assess_last(this, watch.fallback.version)
-    only_reports = _why_only_reported(this, watch, watch.fallback, assessment) is not None
+    watch.changed_behind = _changed_behind(role, watch)
+    assessment = assess_last(role, watch.fallback.version)
+    only_reports = _why_only_reported(role, watch, watch.fallback, assessment) is not None
     watch.verdict = replace(watch.verdict, only_reports=only_reports)
     if watch.baseline.counts is None:
-        watch_queries.measure_baseline(this, watch.baseline)
-    reachable = watch_pauses.reachable_roles(this, roles)
+        watch_queries.measure_baseline(role, watch.baseline)
+    reachable = watch_pauses.reachable_roles(role, roles)
     evidence = None
-    if watch_pauses.has_all_reports(this, reachable):
-        pause = watch_pauses.pause_or_resume(this, watch, reachable, died)
+    if watch_pauses.has_all_reports(role, reachable):
+        pause = watch_pauses.pause_or_resume(role, watch, reachable, died)
         watch.verdict = replace(watch.verdict, reason=pause)
-        evidence = gather_evidence(this, watch)
-    if evidence is not None and (finding := _confirmed_finding(this, watch, evidence)):
-        _react(this, watch, finding, evidence)
+        evidence = gather_evidence(role, watch)
+    if evidence is not None and (finding := _confirmed_finding(role, watch, evidence)):
+        _react(role, watch, finding, evidence)
         return
-    if evidence and this.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
+    if evidence and role.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
         watch.verdict = replace(watch.verdict, evidence=_shown(evidence))
-        watch.noted_ts = this.now
-    _end_if_due(this, watch, evidence)
+        watch.noted_ts = role.now
+    _end_if_due(role, watch, evidence)
 
 
-def gather_evidence(this: RoleRound, watch: Watch) -> list[Evidence] | None:
+def gather_evidence(role: RoleRound, watch: Watch) -> list[Evidence] | None:
     """Return evidence about the services that the release can affect; None if metrics are missing."""
     old = watch.baseline.counts
-    new = watch_queries.current_counts(this, watch)
+    new = watch_queries.current_counts(role, watch)
     if old is None or new is None:
         return None
-    affected = filter(new.__contains__, watch_pauses.affected_daemons(this, watch.changed))
+    affected = filter(new.__contains__, watch_pauses.affected_daemons(role, watch.changed))
     return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
 
 
-def why_undecided(this: RoleRound) -> str | None:
+def why_undecided(role: RoleRound) -> str | None:
     """Return why a canary must not spread yet, although its time is up."""
-    watch = this.state.watch
-    if watch is None or watch.verdict.outcome != "watching" or watch.verdict.version != this.incoming_version:
+    watch = role.state.watch
+    if watch is None or watch.verdict.outcome != "watching" or watch.verdict.version != role.incoming_version:
         return None
-    evidence = gather_evidence(this, watch)
+    evidence = gather_evidence(role, watch)
     if evidence is None:
         return watch.verdict.reason or "metrics are missing"
-    looks_worse = any(_findings(this, watch, evidence)) or any(map(rule.has_more_abandoned, evidence))
+    looks_worse = any(_findings(role, watch, evidence)) or any(map(rule.has_more_abandoned, evidence))
     return "the release looks worse" if looks_worse else None
 
 
 def conclude(
-    this: RoleRound, watch: Watch, outcome: Outcome, reason: str | None, evidence: Sequence[Evidence] | None = None
+    role: RoleRound, watch: Watch, outcome: Outcome, reason: str | None, evidence: Sequence[Evidence] | None = None
 ) -> None:
     shown = _shown(evidence) if evidence else watch.verdict.evidence
-    watch.verdict = replace(watch.verdict, outcome=outcome, reason=reason, until=this.now, evidence=shown)
+    watch.verdict = replace(watch.verdict, outcome=outcome, reason=reason, until=role.now, evidence=shown)
     if outcome in ("passed", "inconclusive"):  # nothing reads these again
         watch.baseline.counts = {}
-        this.state.previous_watch = None
-    this.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
+        role.state.previous_watch = None
+    role.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
 
 
 def _changed_behind(role: RoleRound, watch: Watch) -> dict[str, list[str]]:

@@ -14,19 +14,21 @@ _RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down
 _COUNTED_WITHIN_MS: Final = 3_000  # until the last refused request is in the metrics
 
 
-def reachable_roles(this: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
+def reachable_roles(role: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
     """Return the role itself, and those that it may depend on."""
-    linked = {this.name, *(partner.name for partner in this.partners)}
+    linked = {role.name, *(partner.name for partner in role.partners)}
     return [
-        role for role in roles if role.name in linked or set(role.declaration.networks) & set(this.declaration.networks)
+        other
+        for other in roles
+        if other.name in linked or set(other.declaration.networks) & set(role.declaration.networks)
     ]
 
 
-def affected_daemons(this: RoleRound, changed: Sequence[str]) -> list[str]:
+def affected_daemons(role: RoleRound, changed: Sequence[str]) -> list[str]:
     return [
         name
-        for name in sorted(this.declaration.daemons)
-        if set(this.declaration.with_dependencies([name])) & set(changed)
+        for name in sorted(role.declaration.daemons)
+        if set(role.declaration.with_dependencies([name])) & set(changed)
     ]
 
 
@@ -34,9 +36,9 @@ def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
     return [f"{role.name}/{daemon}" for role in roles for daemon in role.declaration.daemons if _is_down(role, daemon)]
 
 
-def has_all_reports(this: RoleRound, roles: Sequence[RoleRound]) -> bool:
+def has_all_reports(role: RoleRound, roles: Sequence[RoleRound]) -> bool:
     """Return whether the roles' live nodes have reported. Until then, a new leader cannot tell what is down."""
-    return all(this.nodes[host].reported or this.nodes[host].state != "alive" for host in _hosts(this, roles))
+    return all(role.nodes[host].reported or role.nodes[host].state != "alive" for host in _hosts(role, roles))
 
 
 def interrupt(watch: Watch) -> None:
@@ -44,26 +46,26 @@ def interrupt(watch: Watch) -> None:
     watch.settle_ms = _RECOVERY_MS
 
 
-def pause_or_resume(this: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]) -> str | None:
+def pause_or_resume(role: RoleRound, watch: Watch, roles: Sequence[RoleRound], died: Mapping[str, int]) -> str | None:
     """Set since when requests and crashes count. Returns why some do not."""
-    if cause := next(_outside_causes(this, watch, roles, died), None):
+    if cause := next(_outside_causes(role, watch, roles, died), None):
         interrupt(watch)
         return cause
-    update = this.state.update
+    update = role.state.update
     has_started = update is None or update.hold_ts is not None  # until then, `update_health.py` judges crashes
     if watch.crashes_ts is None and has_started:
-        watch.crashes_ts = this.now + watch.settle_ms - SAMPLE_MS
-    down = [daemon for daemon in affected_daemons(this, watch.changed) if _is_down(this, daemon)]
+        watch.crashes_ts = role.now + watch.settle_ms - SAMPLE_MS
+    down = [daemon for daemon in affected_daemons(role, watch.changed) if _is_down(role, daemon)]
     if has_started:
         dependents = (
-            name for name in this.declaration.daemons if set(this.declaration.with_dependencies([name])[1:]) & set(down)
+            name for name in role.declaration.daemons if set(role.declaration.with_dependencies([name])[1:]) & set(down)
         )
         watch.excused = sorted({*watch.excused, *dependents})
-    if cause := next(_downtime_causes(this, watch, down), None):
+    if cause := next(_downtime_causes(role, watch, down), None):
         watch.requests_ts = None
         watch.settle_ms = max(watch.settle_ms, _COUNTED_WITHIN_MS)
-    elif watch.requests_ts is None and _gets_requests(this):
-        watch.requests_ts = this.now + watch.settle_ms
+    elif watch.requests_ts is None and _gets_requests(role):
+        watch.requests_ts = role.now + watch.settle_ms
         watch.settle_ms = 0
     return cause
 

@@ -29,41 +29,41 @@ class _Period(NamedTuple):
         return f"[{self.until - self.since}ms] @ {self.until / 1000:.3f}"
 
 
-def watch_queries(this: RoleRound) -> dict[str, str]:
-    watch = this.state.watch
+def watch_queries(role: RoleRound) -> dict[str, str]:
+    watch = role.state.watch
     if watch is None or watch.verdict.outcome != "watching":
         return {}
-    queries = _current(this, watch) | _confirming(this, watch)
+    queries = _current(role, watch) | _confirming(role, watch)
     if watch.baseline.counts is None:
-        whole, last = _baseline(this, watch.baseline)
+        whole, last = _baseline(role, watch.baseline)
         queries |= whole | last
     return queries
 
 
-def measure_baseline(this: RoleRound, baseline: Baseline) -> None:
+def measure_baseline(role: RoleRound, baseline: Baseline) -> None:
     """Store the old release's counts, once all nodes have given them."""
-    whole, last = (_read(this, queries, None) for queries in _baseline(this, baseline))
-    if whole is not None and last is not None and this.now >= baseline.until_ts + 2 * SAMPLE_MS:
+    whole, last = (_read(role, queries, None) for queries in _baseline(role, baseline))
+    if whole is not None and last is not None and role.now >= baseline.until_ts + 2 * SAMPLE_MS:
         baseline.counts = whole
         baseline.just_before = {daemon: counts for daemon, counts in last.items() if counts.errors}
 
 
-def current_counts(this: RoleRound, watch: Watch) -> dict[str, Counts] | None:
+def current_counts(role: RoleRound, watch: Watch) -> dict[str, Counts] | None:
     """Return the release's counts so far; None if metrics are missing."""
-    return _read(this, _current(this, watch), watched_slot(this, watch)) or None
+    return _read(role, _current(role, watch), watched_slot(role, watch)) or None
 
 
-def counts_since_suspicion(this: RoleRound, watch: Watch) -> dict[str, Counts]:
-    return _read(this, _confirming(this, watch), None) or {}
+def counts_since_suspicion(role: RoleRound, watch: Watch) -> dict[str, Counts]:
+    return _read(role, _confirming(role, watch), None) or {}
 
 
-def counted_ms(this: RoleRound, since: int) -> int:
-    return max(SAMPLE_MS, this.now - _open_period(this, since).since)
+def counted_ms(role: RoleRound, since: int) -> int:
+    return max(SAMPLE_MS, role.now - _open_period(role, since).since)
 
 
-def watched_slot(this: RoleRound, watch: Watch) -> str:
-    update = this.state.update
-    return update.target if update is not None and this.incoming_version == watch.verdict.version else this.state.slot
+def watched_slot(role: RoleRound, watch: Watch) -> str:
+    update = role.state.update
+    return update.target if update is not None and role.incoming_version == watch.verdict.version else role.state.slot
 
 
 def _baseline(role: RoleRound, baseline: Baseline) -> tuple[dict[str, str], dict[str, str]]:

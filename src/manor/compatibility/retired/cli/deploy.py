@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from manor.cli.projects.deploy import deploy_project
+from manor.compatibility.retired.deployment.released_types import Release
 from manor.delivery.progress import Display
-from manor.deployment.deprecated.released_types import Release
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import BuiltRelease
 

@@ -1,6 +1,6 @@
 """Serve released programs, which pass and edit documents where this package now has frozen structs.
 
-`_deprecation.py` applies `with_released_types` to whatever such a program reaches by a deprecated path or name.
+`imports.py` applies `with_released_types` to whatever such a program reaches by a deprecated path or name.
 """
 
 from __future__ import annotations

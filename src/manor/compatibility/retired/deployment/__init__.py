@@ -1,4 +1,4 @@
-"""Released code that manor no longer uses. Only `_aliases.py` and `_deprecation.py` refer to this package."""
+"""Released functions of `manor.deployment`."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from manor.client.conditions.reports import unreported_nodes
 from manor.client.snapshot import ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S
 from manor.client.wait import Waiting, now
+from manor.compatibility.retired.deployment.assembly import FORMAT_KEY, built_daemons
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes
-from manor.deployment.deprecated.assembly import FORMAT_KEY, built_daemons
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import settled_services, verify, verify_services
 from manor.deployment.options import ChangeOptions

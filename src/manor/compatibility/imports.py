@@ -1,4 +1,4 @@
-"""Serve the deprecated import paths and names of `_aliases.py`, each with a `DeprecationWarning`."""
+"""Serve the deprecated import paths and names of the tables, each with a `DeprecationWarning`."""
 
 from __future__ import annotations
 
@@ -7,12 +7,15 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 
-from manor._aliases import MODULES, NAMES
+from manor.compatibility.changes import changes_of, load
+
+_DEPLOYMENT = ("manor.deployment.", "manor.compatibility.retired.deployment")
 
 
 def resolve_name(module: str, name: str, stacklevel: int = 3) -> object:
     """Return the object that replaced `module.name`, or raise AttributeError."""
-    replacement = NAMES.get(f"{module.removeprefix('manor.')}:{name}")
+    path = module.removeprefix("manor.")
+    replacement = changes_of(path).names.get(f"{path}:{name}")
     if replacement is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     other, _, new_name = replacement.rpartition(":")
@@ -23,9 +26,9 @@ def resolve_name(module: str, name: str, stacklevel: int = 3) -> object:
 
 def _as_released(value: object) -> object:
     """Return a function or class of `deployment` in the form that takes the released types, and all else unchanged."""
-    if not callable(value) or not getattr(value, "__module__", "").startswith("manor.deployment."):
+    if not callable(value) or not getattr(value, "__module__", "").startswith(_DEPLOYMENT):
         return value
-    return import_module("manor.deployment.deprecated.released_types").with_released_types(value)
+    return load("compatibility.retired.deployment.released_types:with_released_types")(value)
 
 
 def find_moved_module(name: str) -> ModuleSpec | None:
@@ -33,9 +36,10 @@ def find_moved_module(name: str) -> ModuleSpec | None:
     from importlib.util import find_spec
 
     old = prefix = name.removeprefix("manor.")
-    while prefix and prefix not in MODULES:
+    modules = changes_of(old).modules
+    while prefix and prefix not in modules:
         prefix = prefix.rpartition(".")[0]
-    target = find_spec(f"manor.{MODULES[prefix]}{old.removeprefix(prefix)}") if prefix else None
+    target = find_spec(f"manor.{modules[prefix]}{old.removeprefix(prefix)}") if prefix else None
     if target is None:
         return None
     is_package = target.submodule_search_locations is not None

@@ -1,0 +1,1 @@
+"""Released functions of `manor.cli`."""

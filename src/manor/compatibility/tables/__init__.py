@@ -1,0 +1,1 @@
+"""One table of changes for each package of manor, named after it."""

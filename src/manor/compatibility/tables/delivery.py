@@ -1,0 +1,28 @@
+"""What has changed in `manor.delivery` since a release."""
+
+from manor.compatibility.changes import Changes
+
+CHANGES = Changes(
+    modules={
+        "delivery.display": "delivery.progress",
+        "delivery.push": "client.push",
+        "delivery.receiving": "delivery.receiver",
+        "delivery.retry": "client.wait",
+        "delivery.sharing": "delivery.rsync_daemon",
+        "delivery.spread": "client.spread",
+    },
+    names={
+        "delivery.manifest:noted_hashes": "read_cached_hashes",
+        "delivery.progress:wording": "format_state",
+        "delivery.receiver:Wrong": "BadObjects",
+        "delivery.rsync:Way": "RsyncTransport",
+    },
+    dataclasses=[
+        "delivery.attributes:Attributes",
+        "delivery.layers:LayerFile",
+        "delivery.manifest:Entry",
+        "delivery.manifest:Manifest",
+        "delivery.rsync:RsyncTransport",
+        "delivery.source:Source",
+    ],
+)

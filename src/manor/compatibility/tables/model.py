@@ -1,0 +1,35 @@
+"""What has changed in `manor.model` since a release."""
+
+from manor.compatibility.changes import Changes
+
+CHANGES = Changes(
+    names={
+        "model.health.snapshot:Snapshot": "HealthSnapshot",
+        "model.backup_status:STATUS_FILE": "verwalter.backup_files:STATUS_FILE",
+        "model.backup_status:read_backup_status": "verwalter.backup_files:read_backup_status",
+        "model.health.snapshot:name_nodes": "model.names:name_nodes",
+        "model.network.service_map:SERVICE_MAP_BYTES_MAX": "lithos.formats.service_map_file:SERVICE_MAP_BYTES_MAX",
+        "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
+        "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
+        "model.schedule:Shelf": "ScheduleCache",
+        "model.schedule:descent": "ancestors_of",
+        "model.schedule:take_apart": "parse_result",
+        "model.views.compose:HostnameRecord": "model.release:HostnameRecord",
+        "model.views.compose:ProjectRelease": "compatibility.retired.deployment.assembly:ProjectRelease",
+        "model.views.compose:ServiceRecord": "model.release:ServiceRecord",
+        "model.views.listings:S": "model.documents:S",
+        "model.views.listings:apply_report": "compatibility.retired.nodes:apply_report",
+    },
+    keywords={
+        "model.rules": {"this": "role"},
+    },
+    dataclasses=[
+        "model.health.instance_history:Track",
+        "model.health.snapshot:HealthSnapshot",
+        "model.role_state:Parent",
+        "model.rules.nodes:Node",
+        "model.schedule:Difference",
+        "model.versions:Versions",
+        "model.views.services:ClusterServices",
+    ],
+)

@@ -1,0 +1,21 @@
+"""What has changed in `manor.provision` since a release."""
+
+from manor.compatibility.changes import Changes
+
+CHANGES = Changes(
+    names={
+        "provision.clusters:ASK_AGAIN_S": "client.wait:EVERY_S",
+        "provision.clusters:BACK_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
+        "provision.clusters:LED_AGAIN_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
+        "provision.clusters:act": "client.connection:act",
+        "provision.joining:POLL_S": "client.wait:EVERY_S",
+        "provision.joining:wait_for": "compatibility.retired.deployment:wait_for",
+        "provision.node_config:ON_NODE": "compatibility.retired.nodes:CONFIGURE_COMMAND",
+        "provision.on_node:Told": "Result",
+        "provision.on_node:Wanted": "Request",
+        "provision.on_node:having": "units_in_state",
+        "provision.packages:BUILT": "packaging.deb:BUILT",
+        "provision.receivers:POLL_S": "client.wait:EVERY_S",
+        "provision.ssh_nodes:NODE_STORE": "compatibility.retired.nodes:STORE_COMMAND",
+    },
+)

@@ -1,0 +1,13 @@
+"""What has changed in `manor.volume_operations` since a release."""
+
+from manor.compatibility.changes import Changes
+
+CHANGES = Changes(
+    names={
+        "volume_operations.access:POLL_S": "client.wait:EVERY_S",
+        "volume_operations.access:STOP_WITHIN_S": "client.timeouts:SETTLES_WITHIN_S",
+        "volume_operations.remove:RETRY_EVERY_S": "client.timeouts:SLOW_POLL_S",
+        "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
+        "volume_operations.remove:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",
+    },
+)
