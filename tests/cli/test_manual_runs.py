@@ -11,7 +11,7 @@ from manor.cli.services import run_containers
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Host
-from tests.cli.scheduled_cluster import ScheduledCluster
+from tests.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
 
 ROLES = """schema: 1

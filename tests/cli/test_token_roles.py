@@ -22,7 +22,7 @@ from manor.trust.tokens import Identity
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.routes import routes
 from manor.verwalter.images.routes import DeliveryApi
-from tests.cli.test_plan import kind, project  # noqa: F401  fixtures
+from tests.deployment.test_plan import kind, project  # noqa: F401  fixtures
 
 ROLES = ("viewer", "operator", "deployer", "admin")
 NOT_AUTHORISED = 5

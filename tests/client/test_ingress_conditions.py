@@ -14,7 +14,7 @@ from manor.client.conditions.ingress import (
 )
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done
-from tests.cli.test_served_routes import ROUTES
+from tests.deployment.test_served_routes import ROUTES
 
 CHANGES = [
     partial(maintenance_applied, "shop", [], True),

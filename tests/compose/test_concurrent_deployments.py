@@ -9,7 +9,7 @@ import pytest
 from manor.cli.projects import deploy
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
-from tests.cli.test_safeguard import Cluster
+from tests.deployment.test_safeguard import Cluster
 from tests.verwalter.cluster import until
 
 

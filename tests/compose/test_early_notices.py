@@ -18,8 +18,8 @@ from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.vagga.steps.image_config import image_volume_name
-from tests.cli.test_safeguard import Cluster
 from tests.compose.unbuilt_release import release_with
+from tests.deployment.test_safeguard import Cluster
 from tests.vagga.oci_images import layer, write_layout
 
 COMPOSE = """

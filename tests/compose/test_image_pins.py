@@ -16,7 +16,7 @@ from manor.deployment.assemble.compose_project import ComposeDeployment
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import RoleInfo
-from tests.cli.test_safeguard import Cluster
+from tests.deployment.test_safeguard import Cluster
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.moving_registry import moving_registry
 from tests.vagga.oci_images import busybox_layer, write_layout

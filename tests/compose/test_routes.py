@@ -19,9 +19,9 @@ from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes, scheduled_routes
 from manor.model.reports import INGRESS_FORMAT
 from manor.model.rules.releases import declared_role, for_older_clients
-from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import unbuilt_release
+from tests.deployment.planned_cluster import PlannedCluster
 
 HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
 WEB = "services:\n  web:\n    image: web\n    expose: [8000]\n"

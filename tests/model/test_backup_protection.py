@@ -26,7 +26,7 @@ from manor.verwalter.health import backup_ages as metric
 from manor.verwalter.health.backup_ages import backup_ages
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.pin import OffSiteBackup, RestorableSpan, StoredBackup, VolumePin
-from tests.verwalter.health.test_problems import World
+from tests.model.test_problems import World
 
 KEY = "shop/data"
 NOW, MINUTE = 1_800_000_000_000, 60_000

@@ -6,7 +6,7 @@ import pytest
 
 from manor.provision.addresses import choose_address, ipv6_problems, route_target
 from manor.provision.preflight import FACTS_SCRIPT, parse_facts
-from tests.cli.test_setup_steps import facts
+from tests.provision.test_setup_steps import facts
 
 PUBLIC, PRIVATE, IPV6 = "192.0.2.2", "10.99.0.2", "2001:db8::2"
 SERVER = f"""

@@ -13,7 +13,7 @@ _CONTAINERS = f"lithos compose machines/test_quick.py system/test_services.py {_
 # Those that nearly everything uses, such as kernel and config, are left out, so they select all tests.
 PACKAGES = {
     "backup": "",
-    "builder": "cli/test_builder_report.py docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
+    "builder": "deployment/test_builder_report.py docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
     "cli": f"{_DEPLOYMENTS} {_NODES} backup portable",
@@ -29,7 +29,7 @@ PACKAGES = {
     "storage": "machines/test_storage.py",
     "transfer": _DATA,
     "vagga": "builder compose docs",
-    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs system/test_demo.py system/test_nodes.py web",
+    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs model system/test_demo.py system/test_nodes.py web",
     "volume_operations": _DATA,
     "volumes": _DATA,
 }

@@ -33,8 +33,8 @@ from manor.volumes.pin import read_pins
 from manor.volumes.policy.unsaved import must_save
 from manor.volumes.presence import Label, read_label
 from tests.backup.places import node_at
-from tests.cli.test_volumes import add_odd_files, assert_odd_files
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
+from tests.volume_operations.test_volumes import add_odd_files, assert_odd_files
 
 pytestmark = pytest.mark.system
 ID, KEY = "0123456789abcdef", bytes(32)

@@ -9,8 +9,8 @@ from manor.features import Feature
 from manor.volume_operations import remove
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
-from tests.cli.test_volumes import KEY, Nodes
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle
+from tests.volume_operations.test_volumes import KEY, Nodes
 
 pytestmark = pytest.mark.system
 

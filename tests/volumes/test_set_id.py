@@ -14,7 +14,7 @@ from manor.lithos.validation.results import HostPath
 from manor.volume_operations.sources import stage
 from manor.volumes.disk.volume import Volume
 from tests.backup.test_node import KEY, configure, make_node
-from tests.cli.test_volumes import Nodes
+from tests.volume_operations.test_volumes import Nodes
 from tests.volumes import set_id
 
 pytestmark = pytest.mark.system

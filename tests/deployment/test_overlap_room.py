@@ -7,8 +7,8 @@ from manor.deployment.execute import upload
 from manor.deployment.options import DeployOptions
 from manor.deployment.session import CallbackDisplay, Session
 from manor.provision.clusters import Cluster, ClusterFile
-from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.unbuilt_release import unbuilt_release
+from tests.deployment.planned_cluster import PlannedCluster
 
 ONE_PER_NODE = "placement: {max_replicas_per_node: 1}"
 WARNING = "warning: shop/web is updated stop-first, because no node has room for an extra instance"

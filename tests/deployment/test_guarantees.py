@@ -12,8 +12,8 @@ from manor.deployment.session import CallbackDisplay, Session
 from manor.model.views.guarantees import STOP_FIRST, Effect
 from manor.model.views.overview import describe_project
 from manor.provision.clusters import Cluster, ClusterFile
-from tests.cli.planned_cluster import PlannedCluster
 from tests.compose.unbuilt_release import unbuilt_release
+from tests.deployment.planned_cluster import PlannedCluster
 
 HEADING = "shop: guarantees"
 UPLOADS = "volumes: ['uploads:/uploads']"

@@ -322,7 +322,7 @@ def test_a_silent_storage_node_counts_as_down_before_ceph_says_so():
 
 
 def test_every_kind_is_tested_and_documented():
-    page = (Path(__file__).parents[3] / "docs/reference/problems.md").read_text().partition("## Kinds")[2]
+    page = (Path(__file__).parents[2] / "docs/reference/problems.md").read_text().partition("## Kinds")[2]
     assert {case[0].split()[0] for case in CASES} == set(Kind)
     assert re.findall(r"^\| `(\w+)`", page.partition("\n## ")[0], re.MULTILINE) == list(Kind)
 

@@ -14,8 +14,8 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_role
 from manor.deployment.question import OnHazard
 from manor.lithos.formats.default_sandbox import DefaultSandbox
-from tests.cli.test_safeguard import Cluster
 from tests.compose.unbuilt_release import release_with
+from tests.deployment.test_safeguard import Cluster
 
 DEFAULTED = "environment: {DATABASE: '${DB:-/srv/dev.db}'}"
 OPTIONAL = "env_file: [{path: prod.env, required: false}]"

@@ -8,7 +8,7 @@ from manor.deployment import change
 from manor.deployment.execute import verifier
 from manor.deployment.services import ClusterView
 from manor.model.responses import NodeInfo
-from tests.cli.test_plan import COMMANDS, kind, project  # noqa: F401
+from tests.deployment.test_plan import COMMANDS, kind, project  # noqa: F401
 
 WARNING = "shop: node1 has not confirmed the change, and may still run old instances"
 STOPPING = ["stop shop/app", "scale shop/app=0", "down --yes", "remove shop"]

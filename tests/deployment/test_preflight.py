@@ -10,7 +10,7 @@ from manor.deployment.release import DeployFailed
 from manor.http.client import NotAuthorised
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer, Partition, Status
-from tests.cli.test_safeguard import Cluster
+from tests.deployment.test_safeguard import Cluster
 
 BUILDS = "the build has started"
 SANDBOX = "image-dir: /images/@{role}\nown-ids: true\nnetwork: host\n"

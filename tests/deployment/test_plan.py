@@ -21,8 +21,8 @@ from manor.deployment.state import ProjectState
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
 from manor.volumes.pin import VolumePin
-from tests.cli.planned_cluster import PlannedCluster
 from tests.client.clock import VirtualClock
+from tests.deployment.planned_cluster import PlannedCluster
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 import pytest
 
 from manor.deployment.plan.review import describe_manual_counts
-from tests.cli.scheduled_cluster import ScheduledCluster
+from tests.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import after, changes, release
 
 ROLES = """schema: 1

@@ -13,7 +13,7 @@ from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.load import LoadPlan
 from manor.volumes.pin import OffSiteBackup
 from tests.backup.test_restore_plan import DATA, facts, pin, taken
-from tests.cli.test_plan import kind, project
+from tests.deployment.test_plan import kind, project
 from tests.verwalter.scheduler.simulated_cluster import edit_input
 
 __all__ = ["kind", "project"]  # fixtures
