@@ -13,8 +13,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.measure import Row, Size
-from tests.cantal.agent_runner import Agent, introduce, running, wait_until
+from tests.cantal.agent_runner import Agent, introduce, running
 from tests.cantal.alerting.receivers import alertmanager, mail_server
+from tests.waiting import wait_until
 
 GOAL_S = 30.0
 

@@ -17,7 +17,7 @@ from tests.compose.applications import orders
 from tests.compose.applications.images import stand_ins
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 PARTS = ("crash", "stream", "unhealthy", "errors")
 REQUESTS_PER_S = 20

@@ -27,7 +27,8 @@ from manor.kernel import namespaces
 from manor.kernel.file_systems import sync_file_system
 from manor.trust.keys import generate_key
 from manor.vagga.image_store.layers import normalize_layer
-from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, until, with_sandbox
+from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, with_sandbox
+from tests.waiting import wait_until
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -71,7 +72,7 @@ def over_slow_link(shapes: Mapping[int, int]) -> Iterable[Row]:
         daemon = ["rsync", "--daemon", "--no-detach", f"--config={place}/rsyncd.conf"]
         with children.running(daemon, log=place / "rsyncd.log"):
             probe = partial(subprocess.run, ["rsync", "rsync://127.0.0.1"], capture_output=True)
-            until(lambda: probe().returncode == 0, "the rsync daemon")
+            wait_until(lambda: probe().returncode == 0, "the rsync daemon")
             for files, file_bytes in shapes.items():
                 image = Image(cluster, f"image{files}", files, file_bytes)
                 new_s, copy = image.push(every=1), f"rsync://127.0.0.1/copy/{files}"
@@ -91,7 +92,7 @@ def running_nodes(count: int) -> Iterator[Cluster]:
             with_sandbox(cluster)
             cluster.start()
             cluster.wait_leader()
-            until(lambda: all(one["report"] for one in cluster.ask("node1", "nodes")[1].values()), "all reports")
+            wait_until(lambda: all(one["report"] for one in cluster.ask("node1", "nodes")[1].values()), "all reports")
             yield cluster
 
 

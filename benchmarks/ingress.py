@@ -12,8 +12,8 @@ from functools import partial
 from benchmarks.measure import Row, Size, in_turn
 from manor.model.ingress.routes import parse_domain
 from manor.verwalter.ingress.runner import NGINX
-from tests.lithos.machine import wait_until
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 SERVERS = {
     "backend": 'server { listen 127.0.0.2:8000; return 200 "hello"; }',

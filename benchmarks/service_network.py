@@ -25,9 +25,10 @@ from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn
 from manor.trust.keys import generate_key
-from tests.lithos.machine import BIN, wait_until
+from tests.lithos.machine import BIN
 from tests.lithos.network.lan import CONFIGS, Host, Lan, Namespace
 from tests.verwalter.cluster import SETTINGS, Cluster
+from tests.waiting import wait_until
 
 SERVICES_PER_ROLE = 10
 PORT = 9000

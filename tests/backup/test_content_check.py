@@ -28,9 +28,9 @@ from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
 from tests.lithos.conftest import guest, machine  # noqa: F401
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.verwalter.scheduler.simulated_cluster import settle, simulate, site
+from tests.waiting import wait_until
 
 
 def create(file):

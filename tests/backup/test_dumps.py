@@ -22,8 +22,8 @@ from tests.backup.places import ROOT
 from tests.backup.test_methods import SERVERS, config, drill_result, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 STAGE = """
 import sys

@@ -21,8 +21,8 @@ from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT, node_at
 from tests.backup.test_node import KEY, configure
 from tests.lithos.conftest import guest, machine  # noqa: F401
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 SERVERS = os.environ.get("MANOR_TEST_SERVERS")
 CONFIG = """

@@ -10,13 +10,13 @@ import sys
 import urllib.error
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from manor.demo.wait import polls
 from manor.kernel.namespaces import in_network_namespace
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 AGENT = str(Path(sys.executable).with_name("cantal-agent"))
 DEADLINE_S = 120.0
@@ -32,18 +32,6 @@ time.time_ns = lambda: int(time.time() * 1e9)
 from manor.cantal.agent import main
 sys.exit(main())
 """
-
-
-def wait_until(condition: Callable[[], Any], within: float = DEADLINE_S, what: str = "") -> Any:
-    """The first true value of the condition."""
-    for _ in polls(within, 0.05):
-        try:
-            found = condition()
-        except OSError:
-            continue
-        if found:
-            return found
-    raise AssertionError(f"not within {within} s: {what or condition}")
 
 
 class Agent:

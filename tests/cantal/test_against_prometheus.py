@@ -16,8 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

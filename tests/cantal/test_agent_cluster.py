@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import Agent, introduce, running, wait_until
+from tests.cantal.agent_runner import Agent, introduce, running
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

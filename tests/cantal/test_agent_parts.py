@@ -20,7 +20,7 @@ from manor.cantal.gossip.suspicion import Link, MemberStates
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.membership import Membership
 from manor.trust.keys import ClusterKeys, PurposeKeys
-from tests.cantal.agent_runner import wait_until
+from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize(

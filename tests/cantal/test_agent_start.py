@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, own_network_namespace, running, wait_until
+from tests.cantal.agent_runner import AGENT, DEADLINE_S, Agent, own_network_namespace, running
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

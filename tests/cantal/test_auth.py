@@ -19,7 +19,8 @@ from manor.cantal.agent_process import AgentProcess
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
 from manor.trust.tokens import make_token
-from tests.cantal.agent_runner import Agent, own_network_namespace, running, wait_until
+from tests.cantal.agent_runner import Agent, own_network_namespace, running
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -17,7 +17,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as parse_text
 
 from manor.cantal.query_client import BlockingClient, QueryRefused
-from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

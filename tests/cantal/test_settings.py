@@ -13,10 +13,11 @@ from manor.cantal.alerting.rules import builtin_groups
 from manor.cantal.integrations.integration import Credentials
 from manor.config.dialect import CANTAL
 from manor.config.loader import load
-from tests.cantal.agent_runner import Agent, running, wait_until
+from tests.cantal.agent_runner import Agent, running
 from tests.cantal.integrations.test_integrations import METRICS, Target, target  # noqa: F401
 from tests.cantal.sources.test_containers import put
 from tests.verwalter.certificates.pebble import self_signed
+from tests.waiting import wait_until
 
 
 def credentials(text):

@@ -10,7 +10,7 @@ from manor.cli.projects import deploy
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.deployment.test_safeguard import Cluster
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 
 @pytest.mark.parametrize("second_project", ["shop", "staging"])
@@ -43,9 +43,9 @@ def test_each_builds_from_its_own_values(tmp_path, monkeypatch, second_project):
     monkeypatch.setattr(deploy, "build_roles", build)
     with ThreadPoolExecutor() as pool:
         first = start("shop", "apple")
-        until(lambda: building or first.done())
+        wait_until(lambda: building or first.done())
         second = start(second_project, "banana")
-        until(lambda: is_waiting() or building[1:] or second.done())
+        wait_until(lambda: is_waiting() or building[1:] or second.done())
         proceed.set()
     assert (first.result(), second.result()) == (1, 1)
     assert built == ["apple", "banana"] and is_waiting()

@@ -17,7 +17,8 @@ from manor.vagga.project.loader import read_project
 from tests.vagga.cli import test_scaffold as shapes
 from tests.vagga.conftest import own_network, project, users_project  # noqa: F401
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
-from tests.vagga.projects import VAGGA, processes_in, wait_for
+from tests.vagga.projects import VAGGA, processes_in
+from tests.waiting import wait_until
 
 # ruff: noqa: F811
 
@@ -81,7 +82,7 @@ def up(project):
         words = ["setsid", "--ctty", *command(project, "up")]
         process = project.in_network(lambda: subprocess.Popen(words, stdin=terminal, **options))
     try:
-        wait_for(lambda: process.poll() is not None or page(project), 200)
+        wait_until(lambda: process.poll() is not None or page(project), within_s=200)
         assert process.poll() is None, log.read_text()
         yield log
         os.write(keyboard, b"\x03")
@@ -127,13 +128,13 @@ def test_a_project_runs_in_the_background_until_down(project, prepare):
         started = manor(project, "up", "--wait", "--build")
         assert started.returncode == 0, started.stderr
         assert started.stderr.count("waiting for web to start") == 1
-        wait_for(lambda: page(project) == "one")
+        wait_until(lambda: page(project) == "one")
         states = {service["service"]: service["state"] for service in json.loads(manor(project, "ps", "--json").stdout)}
         assert states == {"db": "running", "web": "running", "web:before": "completed"}
         assert manor(project, "logs", "--local", "--tail", "1", "web:before").stdout == "web:before | seed run\n"
         assert "`manor down --local`" in manor(project, "up").stderr
         assert manor(project, "up", "-d", "--force-recreate").returncode == 0
-        wait_for(lambda: manor(project, "logs", "--no-log-prefix", "web:before").stdout == "seed run\nseed run run\n")
+        wait_until(lambda: manor(project, "logs", "--no-log-prefix", "web:before").stdout == "seed run\nseed run run\n")
         assert "confirm it with --yes" in manor(project, "down", "-v").stderr
     finally:
         stopped = manor(project, "down", "--local", "-v", "--yes")
@@ -184,7 +185,7 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
     try:
         project.write("token", "a")
         assert manor(project, "up", "-d", "web").returncode == 0
-        wait_for(lambda: page(project) == "a")
+        wait_until(lambda: page(project) == "a")
         assert started_by("--profile", "db") == ["db", "job", "proxy", "worker"]  # web is healthy once it reaches db
         for name, cause in (("broken", "service `broken`"), ("typo", "`missing` cannot be started")):
             failed = manor(project, "up", "-d", "--profile", name, name)
@@ -199,7 +200,7 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
         assert page(project) == "b"
         state = project.home / ".local/state/manor/up/project/state.json"
         scratch = Path(json.loads(state.read_text())["scratch"])
-        wait_for(lambda: tokens_in(scratch) == [b"b"])
+        wait_until(lambda: tokens_in(scratch) == [b"b"])
         project.write("compose.yaml", text.replace("  proxy: {", "  # proxy: {"))
         assert started_by("--force-recreate", "worker") == ["worker"]
         listed = json.loads(manor(project, "ps", "--json").stdout)
@@ -259,7 +260,7 @@ def test_a_service_reaches_other_machines_and_the_host(project, prepare):
     serve = f"ip address add 192.0.2.1/32 dev lo && exec {shutil.which('busybox')} httpd -f -p 8000"
     with project.in_network(lambda: subprocess.Popen(serve, shell=True, cwd=project.root)) as server:
         try:
-            wait_for(lambda: project.answers(8000))
+            wait_until(lambda: project.answers(8000))
             result = manor(project, "up")
         finally:
             server.kill()

@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -24,9 +24,9 @@ import pytest
 from manor.container import launch as launcher
 from manor.container.launch import LaunchFailed, LaunchOptions, launch, open_source
 from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, capability_mask
-from manor.demo.wait import polls
 from manor.kernel import cgroups, process
 from tests.container.container_starts import USR, Containers
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -36,11 +36,6 @@ STATUS = (
 
 
 GROUP = f"manor-test-{os.getpid()}-launch"
-
-
-def wait_for(condition: Callable[..., object], within_s: float = 120.0) -> None:
-    """condition: its arguments all have defaults."""
-    assert any(condition() for _ in polls(within_s, 0.005)), "not in time"
 
 
 def test_a_program_finds_what_the_plan_says_and_nothing_else(containers: Containers) -> None:
@@ -236,11 +231,11 @@ def test_signals_from_outside_reach_the_program_and_those_from_inside_stay(conta
         "trap 'echo one' USR1; trap 'exit 5' TERM; kill -USR1 1; kill -TERM 1; echo up; while :; do sleep 0.01; done"
     )
     started = containers.start(containers.plan("/bin/sh", "-c", script))
-    wait_for(lambda: containers.output.read_text() == "up\n")
+    wait_until(lambda: containers.output.read_text() == "up\n")
     status = Path(f"/proc/{started.pid}/status")
-    wait_for(lambda: f"ShdPnd:\t{0:016x}" in status.read_text())  # else those from outside would be lost in them
+    wait_until(lambda: f"ShdPnd:\t{0:016x}" in status.read_text())  # else those from outside would be lost in them
     signal.pidfd_send_signal(started.pidfd, signal.SIGUSR1)
-    wait_for(lambda: containers.output.read_text() == "up\none\n")
+    wait_until(lambda: containers.output.read_text() == "up\none\n")
     signal.pidfd_send_signal(started.pidfd, signal.SIGTERM)
     assert containers.wait(started) == 5
 
@@ -259,11 +254,11 @@ def test_a_signal_from_inside_does_not_swallow_one_from_outside(containers: Cont
         signal.pause()
     """
     started = containers.start(containers.plan("/usr/bin/python3", "-c", program))
-    wait_for(lambda: containers.output.read_text() == "up\n")
+    wait_until(lambda: containers.output.read_text() == "up\n")
     (main,) = process.children(started.pid)
     signal.pidfd_send_signal(started.pidfd, signal.SIGSTOP)  # so that all it is sent has to wait
     os.kill(main, signal.SIGUSR1)
-    wait_for(lambda: containers.output.read_text() == "up\ntold\n")
+    wait_until(lambda: containers.output.read_text() == "up\ntold\n")
     launcher.send_signal(started.pidfd, signal.SIGTERM)
     signal.pidfd_send_signal(started.pidfd, signal.SIGCONT)
     assert containers.wait(started) == 5
@@ -278,7 +273,7 @@ def test_the_program_has_its_name_before_it_runs(containers: Containers) -> None
         fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # nobody can open it, so nobody can execute it
         started = starting.submit(containers.start, containers.plan("/data/tool", "1000"))
         try:
-            wait_for(lambda: "tool" in names_below(os.getpid()))
+            wait_until(lambda: "tool" in names_below(os.getpid()))
         finally:
             fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_UNLCK)
             signal.signal(signal.SIGIO, ignored)
@@ -316,10 +311,10 @@ def test_init_starts_the_program_again_and_keeps_its_state(containers: Container
     started = containers.start(plan, LaunchOptions(life=life))
     os.close(life)
     for count in (1, 2, 3):
-        wait_for(lambda count=count: containers.output.read_text() == "up\n" * count)
-        wait_for(lambda: process.children(started.pid))
+        wait_until(lambda count=count: containers.output.read_text() == "up\n" * count)
+        wait_until(lambda: process.children(started.pid))
         os.kill(process.children(started.pid)[0], signal.SIGKILL)
-        wait_for(lambda count=count: (tmp_path / "life").read_text().split()[:2] == [str(count + 1), str(count)])
+        wait_until(lambda count=count: (tmp_path / "life").read_text().split()[:2] == [str(count + 1), str(count)])
     signal.pidfd_send_signal(started.pidfd, signal.SIGTERM)
     assert containers.wait(started) == 128 + signal.SIGTERM
     assert (tmp_path / "life").read_text().split()[:3] == ["4", "4", "signal:15"]
@@ -328,7 +323,7 @@ def test_init_starts_the_program_again_and_keeps_its_state(containers: Container
 def test_whatever_the_stop_signal_is_the_program_is_not_started_again(containers: Containers) -> None:
     script = "trap 'exit 5' WINCH; echo up; while :; do sleep 0.05; done"
     started = containers.start(containers.plan("/bin/sh", "-c", script, restart_s=0.0))
-    wait_for(lambda: containers.output.read_text() == "up\n")
+    wait_until(lambda: containers.output.read_text() == "up\n")
     launcher.send_signal(started.pidfd, signal.SIGWINCH)
     assert select.select([started.pidfd], [], [], 60)[0]
     assert containers.wait(started) == 5
@@ -362,9 +357,9 @@ def test_programs_run_beside_the_main_process(containers: Containers, tmp_path: 
     given = [line for line in os.read(said[-1], 4096).split() if line.startswith((b"TERM=", b"PATH=", b"X="))]
     assert sorted(given) == [b"PATH=/new", b"TERM=vt52"], "whether or not the main process has them"
     connection = ask("/bin/sh", "-c", "sleep 1000 & sleep 1000")
-    wait_for(lambda: len(list(process.descendants(started.pid))) == 5)
+    wait_until(lambda: len(list(process.descendants(started.pid))) == 5)
     connection.close()  # who hangs up kills it, and what it has started
-    wait_for(lambda: len(list(process.descendants(started.pid))) == 1)
+    wait_until(lambda: len(list(process.descendants(started.pid))) == 1)
     for fd in said:
         os.close(fd)
 
@@ -469,7 +464,7 @@ def test_a_killed_bubblewrap_leaves_nobody_who_waits_for_it(containers: Containe
             launcher.end_holders(reading)
             containers.wait(started)
     name = os.readlink(f"/proc/self/fd/{reading}")
-    wait_for(lambda: holders_of(name) == [os.getpid()])
+    wait_until(lambda: holders_of(name) == [os.getpid()])
     os.close(reading)
     os.close(writing)
 
@@ -495,14 +490,14 @@ def test_the_pid_of_who_is_born_in_a_group_is_told_before_he_runs() -> None:
             "1000",
         ]
         with subprocess.Popen(words, pass_fds=(born_in, writing)):
-            wait_for(lambda: cgroups.processes(f"/{GROUP}"))
+            wait_until(lambda: cgroups.processes(f"/{GROUP}"))
             (born,) = cgroups.processes(f"/{GROUP}")
             name, call = Path(f"/proc/{born}/comm"), Path(f"/proc/{born}/syscall")
-            wait_for(lambda: name.read_text() == "sleep\n" or call.read_text().startswith("0 "))
+            wait_until(lambda: name.read_text() == "sleep\n" or call.read_text().startswith("0 "))
             too_early = name.read_text() == "sleep\n"
             os.read(reading, 1 << 20)
             assert not too_early
-            wait_for(lambda: name.read_text() == "sleep\n")
+            wait_until(lambda: name.read_text() == "sleep\n")
         assert os.read(reading, 100) == f"{born}\n".encode()
         os.kill(born, signal.SIGKILL)
         os.waitpid(born, 0)

@@ -18,7 +18,7 @@ from manor.delivery.names import is_relative_path
 from manor.delivery.receiver import BadObjects
 from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
 from tests.delivery.test_receiver import Node, image
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 LARGE = "large" * 100_000
 
@@ -122,7 +122,7 @@ def test_stored_objects_are_linked_while_the_others_are_in_transit(second):
     first, *rest = second.begin()
     second.write([first])
     (tree,) = second.node.images.glob(".new.*")
-    until(lambda: (tree / "with space %").exists(), "the last stored file is linked")
+    wait_until(lambda: (tree / "with space %").exists(), "the last stored file is linked")
     assert (tree / "a").samefile(second.node.images / "app.1/a")
     second.write(rest)
     second.commit()
@@ -144,7 +144,7 @@ def test_only_flushed_objects_enter_the_store_during_the_final_sync(upload, monk
 
     def sync(path):
         if path != store:
-            until(lambda: len(os.listdir(store)) >= len(flushed), "the flushed objects are in the store")
+            wait_until(lambda: len(os.listdir(store)) >= len(flushed), "the flushed objects are in the store")
             stored.extend(os.listdir(store))
 
     monkeypatch.setattr(objects, "sync_file_system", sync)

@@ -16,7 +16,8 @@ from manor.trust.keys import generate_key
 from tests.delivery.test_batches import LARGE, Upload, garbage
 from tests.delivery.test_push import have, make_image, push
 from tests.delivery.test_receiver import Node, image
-from tests.verwalter.cluster import Cluster, until, with_sandbox
+from tests.verwalter.cluster import Cluster, with_sandbox
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -103,7 +104,7 @@ def cluster(tmp_path_factory):
         cluster.start()
         cluster.wait_leader()
         for name in cluster.names:
-            until(lambda name=name: all(one["report"] for one in cluster.ask(name, "nodes")[1].values()))
+            wait_until(lambda name=name: all(one["report"] for one in cluster.ask(name, "nodes")[1].values()))
         yield cluster
 
 
@@ -119,7 +120,7 @@ def test_a_node_names_the_cause_and_fetches_the_image_once_its_disk_works(cluste
         line = capsys.readouterr().out.splitlines()[-1]
         assert line.startswith("beta: failed: ") and cause in line
         assert garbage(disk) == []
-    until(lambda: have(cluster, name, cluster.names) and "delivery" not in cluster.status("beta")["errors"])
+    wait_until(lambda: have(cluster, name, cluster.names) and "delivery" not in cluster.status("beta")["errors"])
     assert build(disk / name) == build(tmp_path)
     assert len({(cluster.directory / host / "images" / name / "d0/f0").stat().st_mtime for host in cluster.names}) == 1
 

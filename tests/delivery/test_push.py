@@ -15,7 +15,8 @@ from manor.provision.clusters import Cluster as SavedCluster
 from manor.provision.clusters import ClusterFile, Host
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
-from tests.verwalter.cluster import ALONE, Cluster, until, with_sandbox
+from tests.verwalter.cluster import ALONE, Cluster, with_sandbox
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -48,7 +49,7 @@ def test_sent_once_and_spread_and_fetched_by_who_was_off(tmp_path: Path, capsys:
     try:
         cluster.start(*names[:3])
         leader = cluster.wait_leader()
-        until(lambda: sum(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()) == 3)
+        wait_until(lambda: sum(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()) == 3)
         words = ("--name", "app.1", "--role", "site", "--version", "v2", "--metadata", str(release))
         assert push(cluster, "beta", image, *words) == 0
         assert have(cluster, "app.1", names[:3])
@@ -60,15 +61,15 @@ def test_sent_once_and_spread_and_fetched_by_who_was_off(tmp_path: Path, capsys:
         for name in names[:3]:
             assert "image: app.1" in (tmp_path / name / "etc/runtime/site/v2.yaml").read_text()
         action = {"role": "site", "action": "force_version", "version": "v2"}
-        assert until(lambda: (cluster.ask("beta", "action", action)[1] or {}).get("ok"))
+        assert wait_until(lambda: (cluster.ask("beta", "action", action)[1] or {}).get("ok"))
         cluster.start("delta")
-        until(lambda: have(cluster, "app.1", ["delta"]), "the image to be fetched")
-        until(lambda: (tmp_path / "delta/etc/runtime/site/v2.yaml").exists(), "the release to be fetched")
-        until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["report"], "delta to be known")
+        wait_until(lambda: have(cluster, "app.1", ["delta"]), "the image to be fetched")
+        wait_until(lambda: (tmp_path / "delta/etc/runtime/site/v2.yaml").exists(), "the release to be fetched")
+        wait_until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["report"], "delta to be known")
         cluster.kill("delta")
         for name in names:
             cluster.states(name, {"delta": "dead"})
-        until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["state"] == "dead")
+        wait_until(lambda: cluster.ask("alpha", "nodes")[1]["delta"]["state"] == "dead")
         assert push(cluster, "alpha", make_image(tmp_path / "third", 3), "--name", "app.3") == 0
         assert "delta or its verwalter is down; it fetches what it needs when it is back" in capsys.readouterr().out
         assert have(cluster, "app.3", names[:3])
@@ -84,7 +85,7 @@ def test_without_a_key_every_node_is_sent_to(tmp_path: Path, capsys: pytest.Capt
     try:
         cluster.start()
         leader = cluster.wait_leader()
-        until(lambda: all(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()))
+        wait_until(lambda: all(one["report"] is not None for one in cluster.ask(leader, "nodes")[1].values()))
         assert push(cluster, leader, make_image(tmp_path / "image", 20), "--name", "app.1") == 0
         assert have(cluster, "app.1", cluster.names)
         assert push(cluster, leader, tmp_path / "image", "--name", "app.1", "--nodes", "nobody") == 2
@@ -105,7 +106,9 @@ def test_a_limited_token_delivers_only_to_the_sandboxes_of_its_roles(tmp_path, c
     cluster.write("alpha", "scheduler/v1/roles.yaml", roles)  # before the role's first release
     try:
         cluster.start()
-        until(lambda: "shop" in (cluster.ask("alpha", "roles", Authorization=f"Bearer {tokens['shop'][0]}")[1] or ()))
+        wait_until(
+            lambda: "shop" in (cluster.ask("alpha", "roles", Authorization=f"Bearer {tokens['shop'][0]}")[1] or ())
+        )
         for role, status in (("bank", 5), ("site", 5), ("shop", 0)):
             monkeypatch.setenv("VERWALTER_TOKEN", tokens[role][0])
             assert push(cluster, "alpha", image, "--name", "app.1") == status

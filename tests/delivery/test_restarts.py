@@ -19,7 +19,8 @@ from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
 from tests.compose.unbuilt_release import release_with
 from tests.delivery.test_push import make_image
-from tests.verwalter.cluster import Cluster, until, with_sandbox
+from tests.verwalter.cluster import Cluster, with_sandbox
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -38,7 +39,9 @@ def cluster(tmp_path_factory):
 def settle(cluster):
     """Return the leader and both followers, once each of them sees all reports."""
     for name in cluster.names:
-        until(lambda name=name: sum(bool(one["report"]) for one in (cluster.ask(name, "nodes")[1] or {}).values()) == 3)
+        wait_until(
+            lambda name=name: sum(bool(one["report"]) for one in (cluster.ask(name, "nodes")[1] or {}).values()) == 3
+        )
     leader = cluster.wait_leader()
     return leader, *(name for name in cluster.names if name != leader)
 
@@ -66,7 +69,7 @@ def push_with_faults(cluster, entry, image, version, faults, **options):
 def assert_delivered(cluster, image, version):
     for name in cluster.names:
         assert build(cluster.directory / name / "images" / version) == build(image)
-        until((cluster.directory / name / f"etc/runtime/site/{version}.yaml").exists)
+        wait_until((cluster.directory / name / f"etc/runtime/site/{version}.yaml").exists)
 
 
 def test_the_leader_gets_a_release_and_an_image_that_it_missed(cluster, tmp_path):
@@ -76,9 +79,9 @@ def test_the_leader_gets_a_release_and_an_image_that_it_missed(cluster, tmp_path
     for name in (first, second):
         cluster.write(name, "runtime/site/v2.yaml", "daemons: {web: {image: v2, config: /config/web.yaml}}\n")
     action = {"role": "site", "action": "force_version", "version": "v2"}
-    until((cluster.directory / leader / "etc/runtime/site/v2.yaml").exists)
-    until(lambda: (cluster.ask(leader, "action", action)[1] or {}).get("ok"))
-    until((cluster.directory / leader / "images/v2").exists)
+    wait_until((cluster.directory / leader / "etc/runtime/site/v2.yaml").exists)
+    wait_until(lambda: (cluster.ask(leader, "action", action)[1] or {}).get("ok"))
+    wait_until((cluster.directory / leader / "images/v2").exists)
     assert_delivered(cluster, image, "v2")
 
 
@@ -175,7 +178,7 @@ def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_
         if options.name == "new.1":
             for name in cluster.names:
                 shutil.rmtree(cluster.directory / name / "images/old.1")
-            until(lambda: holders() == 0, "the reports")
+            wait_until(lambda: holders() == 0, "the reports")
         assert sent == ["new.1", "old.1", "v22"][: len(sent)]
         return push(options, *arguments)
 
@@ -183,7 +186,7 @@ def test_a_layer_that_is_collected_during_the_upload_is_sent_again(cluster, tmp_
     sent, image = [], built(tmp_path, "v22", "old.1", "new.1")
     agent = Client(f"{cluster.address[entry]}:{cluster.port}")
     assert push(Options(image=old, sandbox="site"), agent, LinesDisplay()) == 0
-    until(lambda: holders() == 3, "the reports")
+    wait_until(lambda: holders() == 3, "the reports")
     monkeypatch.setattr(upload, "open_upload_channel", lambda _cluster: (agent, DEFAULT_TRANSPORT))
     monkeypatch.setattr(upload, "push", push_and_collect)
     upload.deliver(None, release_with({"daemons": {}}, image, "v22", name="site", version="v22"), LinesDisplay())
@@ -224,7 +227,7 @@ def test_other_contents_under_the_same_name_do_not_count_as_delivered(cluster, t
     entry, other, _ = settle(cluster)
     old, new = (make_image(tmp_path / text, 5, text) for text in ("old", "new"))
     assert push_with_faults(cluster, other, old, "v5", {}, metadata=None, nodes=(other,)) == 0
-    until(lambda: cluster.ask(entry, "delivery/status/site/v5")[1][other]["id"])
+    wait_until(lambda: cluster.ask(entry, "delivery/status/site/v5")[1][other]["id"])
     assert push_with_faults(cluster, entry, new, "v5", {}) == 1
     assert f"{other}: failed: an image of this name exists there" in capsys.readouterr().out
 

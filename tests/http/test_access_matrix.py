@@ -17,7 +17,8 @@ from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
 from manor.trust.tokens import Identity, make_token
-from tests.cantal.agent_runner import own_network_namespace, wait_until
+from tests.cantal.agent_runner import own_network_namespace
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,6 @@ import traceback
 from collections.abc import Callable
 from typing import TypeVar
 
-from manor.demo.wait import polls
 from manor.kernel import mounts, namespaces
 
 T = TypeVar("T")
@@ -36,7 +35,3 @@ def in_own_namespaces(function: Callable[[], T], flags: int = namespaces.NEWNS) 
     os.waitpid(pid, 0)
     assert done, value
     return value
-
-
-def wait_for(condition: Callable[[], bool], within_s: float = 120.0) -> None:
-    assert any(condition() for _ in polls(within_s, 0.01)), "not in time"

@@ -12,7 +12,7 @@ import pytest
 
 from manor.kernel import cgroups
 from manor.kernel.mounts import parse_mount
-from tests.kernel.own_namespaces import wait_for
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -124,7 +124,7 @@ def test_killing_reaches_what_is_started_meanwhile(group: str) -> None:
     cgroups.join(group, pid=forker.pid)
     forker.stdin.write(b"\n")
     forker.stdin.close()
-    wait_for(lambda: len(cgroups.processes(group)) > 20)
+    wait_until(lambda: len(cgroups.processes(group)) > 20)
     assert cgroups.kill_all(group)
     assert forker.wait(120) == -9
     assert cgroups.processes(group) == []

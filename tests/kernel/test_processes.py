@@ -12,7 +12,7 @@ import time
 import pytest
 
 from manor.kernel import pidfds, process
-from tests.kernel.own_namespaces import wait_for
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -73,7 +73,7 @@ def test_a_name_with_blanks_and_brackets_does_not_confuse_the_fields() -> None:
     assert child.stdout is not None
     child.stdout.readline()
     assert process.parent(child.pid) == os.getpid()
-    wait_for(lambda: process.state(child.pid) == "S")
+    wait_until(lambda: process.state(child.pid) == "S")
     child.communicate(b"\n", timeout=120)
     with pytest.raises(ValueError, match="is longer than 15 bytes"):
         process.set_name("sixteen-bytes-ab")

@@ -9,38 +9,23 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pyrage
 import yaml
 
-from manor.demo.wait import polls
 from manor.kernel import cgroups, mounts
 from manor.kernel.files import write_whole
 from manor.lithos.formats.output import output_files
 from manor.lithos.formats.sandbox import DEFAULT_SANDBOX_TEXT
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, Record, RecordStore, read_status
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
-
-T = TypeVar("T")
+from tests.waiting import wait_until
 
 PATIENCE_S = 120.0
 BIN = Path(sys.executable).parent
-
-
-def wait_until(
-    condition: Callable[..., T], what: str | Callable[[], str] = "condition", patience_s: float = PATIENCE_S
-) -> T:
-    """The first true answer; the test fails when none comes in time.
-
-    condition: its arguments all have defaults. what: said then.
-    """
-    for _ in polls(patience_s, 0.02):
-        if answer := condition():
-            return answer
-    raise AssertionError(f"waited {patience_s:g} s in vain for: {what if isinstance(what, str) else what()}")
 
 
 class Machine:

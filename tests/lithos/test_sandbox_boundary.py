@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from manor.kernel import cgroups
-from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import SLEEPER, Machine, shell
+from tests.waiting import wait_until
 
 PATH = {"PATH": "/bin"}
 WEB: dict[str, Any] = {"image": "first", "config": "/config/web.yaml"}
@@ -192,7 +193,7 @@ def test_a_socket_that_never_closes_holds_up_its_sender_only(machine: Machine) -
     wait_until(lambda: machine.said("sent") and machine.states().get("shop/web.0") == "ready", machine.describe)
     before = machine.pid("shop/web.0")
     os.kill(before, signal.SIGKILL)
-    wait_until(lambda: machine.instances()["shop/web.0"].pid not in (None, before), machine.describe, patience_s=30)
+    wait_until(lambda: machine.instances()["shop/web.0"].pid not in (None, before), machine.describe, within_s=30)
     assert machine.stop() == 0
     assert machine.leftovers() == []
 

@@ -11,6 +11,8 @@ import subprocess
 import time
 from pathlib import Path
 
+from tests.waiting import wait_until
+
 MEMORY_MB = 512  # the smallest supported node
 FAST_BOOT = "mitigations=off no_timer_check cryptomgr.notests modprobe.blacklist=ata_piix,ata_generic"
 DEADLINE_S = 900  # emulation on a busy host is a hundred times slower than a real machine
@@ -141,7 +143,4 @@ class Machine:
         return response["return"]
 
     def _wait_for_state(self, wanted):
-        deadline = time.monotonic() + DEADLINE_S
-        while (state := self._monitor("query-status")["status"]) != wanted:
-            assert time.monotonic() < deadline, f"the machine is {state}, not {wanted}"
-            time.sleep(0.05)
+        wait_until(lambda: self._monitor("query-status")["status"] == wanted, f"a machine that is {wanted}", DEADLINE_S)

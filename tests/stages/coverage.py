@@ -6,30 +6,31 @@ from tests.stages.table import is_below
 _DEPLOYMENTS = "compose docs/test_getting_started.py sequences/test_sequences.py system/test_services.py"
 _UPGRADES = "system/test_upgrade.py system/test_upgrade_compose.py"
 _NODES = "cli system/test_nodes.py system/test_administrators.py system/test_servers.py system/test_public_network.py"
-_DATA = "backup cli sequences storage system/test_nodes.py"
+_DEMO_NODES = "system/test_demo.py system/test_nodes.py"
+_DATA = "backup cli sequences storage system/test_nodes.py volume_operations"
 _CONTAINERS = f"lithos compose machines/test_quick.py system/test_services.py {_UPGRADES}"
 
 # A package of src/manor -> the tests that cover it besides its own directory in tests/.
 # Those that nearly everything uses, such as kernel and config, are left out, so they select all tests.
 PACKAGES = {
     "backup": "",
-    "builder": "deployment/test_builder_report.py docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
+    "builder": "deployment docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
-    "cli": f"{_DEPLOYMENTS} {_NODES} backup portable",
+    "cli": f"{_DEPLOYMENTS} {_NODES} backup deployment portable",
     "compatibility": _UPGRADES,
     "compose": f"{_DEPLOYMENTS} system/test_upgrade_compose.py vagga/dockerfiles/test_compose_access.py",
     "container": f"{_CONTAINERS} machines vagga",
     "delivery": f"{_DEPLOYMENTS} {_UPGRADES} system/test_layered_images.py",
     "demo": "docs/test_tutorial.py system web",
-    "deployment": f"{_DEPLOYMENTS} {_UPGRADES} builder cli docs",
+    "deployment": f"{_DEPLOYMENTS} {_UPGRADES} builder cli client docs",
     "lithos": f"{_CONTAINERS} backup sequences system/test_service_network.py",
     "packaging": f"{_UPGRADES} future machines/test_quick.py",
     "provision": f"{_NODES} {_UPGRADES} future",
     "storage": "machines/test_storage.py",
     "transfer": _DATA,
     "vagga": "builder compose docs",
-    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs model system/test_demo.py system/test_nodes.py web",
+    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs model {_DEMO_NODES} web",
     "volume_operations": _DATA,
     "volumes": _DATA,
 }

@@ -17,9 +17,10 @@ from manor.kernel.rooted_paths import read_inside
 from manor.verwalter.render.node_report import images_of
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.instance.test_own_ids import config
-from tests.lithos.machine import BIN, wait_until
+from tests.lithos.machine import BIN
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -9,8 +9,8 @@ from manor.kernel import namespaces, netlink
 from manor.packaging.deb import build_package
 from tests.demo.machines import machines
 from tests.demo.snapshot import installed_tree
-from tests.lithos.machine import wait_until
 from tests.system.test_service_network import ROLES, SANDBOX, User, install_wireguard
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.example]
 

@@ -22,7 +22,8 @@ from manor.packaging.deb import build_package
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from tests.demo.machines import machines
 from tests.demo.snapshot import installed_tree
-from tests.lithos.machine import BIN, wait_until
+from tests.lithos.machine import BIN
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

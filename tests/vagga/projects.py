@@ -18,7 +18,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from manor.demo.wait import polls
 from manor.kernel import namespaces
 from manor.kernel.files import remove_tree
 from manor.vagga.image_store.store import locked
@@ -251,10 +250,6 @@ def make_tiny(
     added = [textwrap.indent(textwrap.dedent(text).rstrip() + "\n", " " * depth) for text, depth in parts if text]
     project.config("containers:\n  tiny:\n    setup:\n" + TINY_SETUP + "".join(added))
     return project
-
-
-def wait_for(condition: Callable[[], bool], within_s: float = 60.0) -> None:
-    assert any(condition() for _ in polls(within_s, 0.01)), "not in time"
 
 
 def children_of(pid: int) -> list[str]:

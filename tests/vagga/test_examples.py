@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from manor.kernel import namespaces
-from tests.vagga.projects import ProjectFolder, own_project, wait_for
+from tests.vagga.projects import ProjectFolder, own_project
+from tests.waiting import wait_until
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
@@ -72,7 +73,7 @@ def serving(project: ProjectFolder, command: str, port: int, *containers: str) -
             return True
 
         try:
-            wait_for(answers, within_s=300)
+            wait_until(answers, within_s=300)
             yield shown[0]
         finally:
             process.terminate()

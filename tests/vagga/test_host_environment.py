@@ -13,7 +13,8 @@ from manor.kernel.process import descendants
 from manor.vagga.errors import SetupError
 from manor.vagga.inputs import archives
 from manor.vagga.run.environ_file import parse_environ_file
-from tests.vagga.projects import copy_programs, processes_in, wait_for
+from tests.vagga.projects import copy_programs, processes_in
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -140,16 +141,18 @@ def test_clean_unused_removes_what_a_killed_build_left(tiny):
     project = tiny(steps="- !Sh 'touch /work/started; sleep 300'")
     project.settings = "{}"
     with project.start("_build", "tiny") as build:
-        wait_for((project.root / "started").exists)
+        wait_until((project.root / "started").exists)
         for pid in descendants(build.pid):  # its forks die a moment after it, which can be enough to clean up
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if os.path.samefile(f"/proc/{pid}/exe", f"/proc/{build.pid}/exe"):
                     os.kill(pid, signal.SIGSTOP)
         build.kill()
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
     layers = project.root / ".vagga/.layers"
     assert len(os.listdir(layers)) == 3
-    wait_for(lambda: "removed" in project.out("_clean", "--unused") and not os.listdir(layers) + project.roots, 50)
+    wait_until(
+        lambda: "removed" in project.out("_clean", "--unused") and not os.listdir(layers) + project.roots, within_s=50
+    )
 
 
 def test_an_oci_archive_is_the_same_for_every_user(project, users_project):

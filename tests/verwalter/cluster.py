@@ -13,13 +13,13 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from manor.demo.wait import polls
 from manor.verwalter.fake_cantal import fake_id
 from tests.ports import PORTS
+from tests.waiting import wait_until
 
 DEADLINE_S = 60.0  # generous: the machine may be busy with other tests
 # A busy machine may hold up a daemon for seconds: no plot but that of an election depends on who leads then.
@@ -34,14 +34,6 @@ roles:
     sandbox: null
     daemons: {web: {instances: 3, variables: {port: "8080"}}}
 """
-
-
-def until(holds: Callable[..., Any], what: str = "", deadline_s: float = DEADLINE_S) -> Any:
-    """Wait for a condition, whose arguments all have defaults; what it returned is returned."""
-    for _ in polls(deadline_s, 0.05):
-        if found := holds():
-            return found
-    raise AssertionError(f"not within {deadline_s} s: {what or holds}")
 
 
 def free_block(count: int) -> tuple[list[str], int]:
@@ -185,7 +177,7 @@ class Cluster:
             names = {(self.status(name).get("leader") or {}).get("hostname") for name in among or list(self.processes)}
             return names.pop() if len(names) == 1 and None not in names else None
 
-        return str(until(agreed, "one leader", deadline_s))
+        return str(wait_until(agreed, "one leader", deadline_s))
 
     def wait_stable(self) -> str:
         """One schedule everywhere; its hash."""
@@ -196,7 +188,7 @@ class Cluster:
             ok = all(state.get("schedule_status") == "ok" for state in states)
             return ids.pop() if len(ids) == 1 and ok else None
 
-        return str(until(equal, "one schedule everywhere"))
+        return str(wait_until(equal, "one schedule everywhere"))
 
     def log(self, name: str) -> str:
         return (self.directory / name / "daemon.txt").read_text()

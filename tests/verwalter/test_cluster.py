@@ -22,7 +22,8 @@ from manor.trust.requests import sign
 from manor.trust.tokens import make_token
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Progress
-from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster, until
+from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -64,16 +65,16 @@ def test_any_node_answers_for_all_and_the_next_leader_goes_on(tmp_path: Path) ->
             elements = json.loads(path.read_text() or "[]") if path.exists() else []
             return {element["node"]: element["ready"] for element in elements}
 
-        until(lambda: len(asked()) == 3 and all(asked().values()), "all nodes to be asked")
+        wait_until(lambda: len(asked()) == 3 and all(asked().values()), "all nodes to be asked")
         for name in (one, other):
             cluster.states(name, {leader: "dead"})
         cluster.kill(leader)
-        until(lambda: asked().get(leader) is False, "the dead node not to be asked any more")
+        wait_until(lambda: asked().get(leader) is False, "the dead node not to be asked any more")
         new = cluster.wait_leader()
         assert new != leader
         assert cluster.status(new)["epoch"] > epoch
         assert cluster.ask(new, "schedule")[1]["data"]["state"]["site"]["overrides"] == state["site"]["overrides"]
-        until(lambda: leader not in asked(), "its instances to be placed elsewhere")
+        wait_until(lambda: leader not in asked(), "its instances to be placed elsewhere")
 
 
 @pytest.mark.slow
@@ -88,13 +89,13 @@ def test_without_a_key_nodes_do_not_answer_for_each_other(tmp_path: Path) -> Non
         half = b'{"role": "\\ud800"}'
         assert cluster.ask(leader, "action", half)[0] == 400, "half a character used to end the leader"
         assert cluster.leaders() == [leader]
-        report = until(lambda: (cluster.ask(leader, "nodes")[1] or {})[one]["report"])
+        report = wait_until(lambda: (cluster.ask(leader, "nodes")[1] or {})[one]["report"])
 
         def told_of_a_bad_one() -> bool:
             assert cluster.ask(leader, "node_report", {**report, "instances": 7})[0] == 400
             return "`$.instances`" in cluster.status(leader)["errors"].get("nodes", "")
 
-        until(
+        wait_until(
             told_of_a_bad_one, "its error, before a good one of another node takes it back: all have one address here"
         )
         assert cluster.ask(leader, "node_report", report)[0] == 200
@@ -102,7 +103,7 @@ def test_without_a_key_nodes_do_not_answer_for_each_other(tmp_path: Path) -> Non
         for query in (f"since={'9' * 30}", f"last={'9' * 5000}"):
             assert cluster.ask(leader, f"logs/deployments?{query}")[0] == 400
         assert cluster.ask(leader, "delivery/runtime/site/x")[0] == 400
-        until(lambda: cluster.ask(leader, "logs/changes")[1], "the first schedule")
+        wait_until(lambda: cluster.ask(leader, "logs/changes")[1], "the first schedule")
         with next((tmp_path / leader / "log/changes").iterdir()).open("a") as file:
             file.write("2026-03-1 cut off\n")
         assert cluster.ask(leader, "logs/changes")[0] == 200
@@ -126,8 +127,8 @@ def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
             found = (ask(name, "status", viewer)[1] or {}).get("leader") or {}
             return found.get("hostname")
 
-        leader = until(lambda: len({leader_of(name) for name in THREE}) == 1 and leader_of("alpha"), "a leader")
-        until(lambda: ask("alpha", "schedule", viewer)[0] == 200, "a schedule")
+        leader = wait_until(lambda: len({leader_of(name) for name in THREE}) == 1 and leader_of("alpha"), "a leader")
+        wait_until(lambda: ask("alpha", "schedule", viewer)[0] == 200, "a schedule")
         scale = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
         assert cluster.ask("alpha", "status")[0] == 401
         assert ask("alpha", "action", viewer, scale)[0] == 403
@@ -136,28 +137,30 @@ def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
         assert ask("alpha", "restore", operator, {"hash": "00"})[0] == 403
         assert ask("alpha", "action", operator, scale)[1]["ok"], "handed on with the operator's name"
         changes = cluster.directory / leader / "log/changes"
-        until(lambda: any("scaled to 4 (by oli)" in file.read_text() for file in changes.glob("*.log")), "the change")
+        wait_until(
+            lambda: any("scaled to 4 (by oli)" in file.read_text() for file in changes.glob("*.log")), "the change"
+        )
 
         def audited(**what: Any) -> bool:
             lines = [one for name in THREE for one in ask(name, f"audit?node={name}", admin)[1]]
             return any(what.items() <= one.items() for one in lines)
 
         for who, what in (("vic", {"status": 403}), ("oli", {"status": 403}), ("oli", {"result": "answered"})):
-            until(lambda who=who, what=what: audited(who=who, **what), f"a line of {who}")
+            wait_until(lambda who=who, what=what: audited(who=who, **what), f"a line of {who}")
 
         def reload() -> None:
             """Have all read everything anew, and wait until the leader has heard all of them since."""
             before = {name: cluster.log(name).count("reloaded") for name in THREE}
             for name in THREE:
                 cluster.signal(name, signal.SIGHUP)
-            until(lambda: all(cluster.log(name).count("reloaded") > before[name] for name in THREE), "new content")
+            wait_until(lambda: all(cluster.log(name).count("reloaded") > before[name] for name in THREE), "new content")
             since = time.monotonic()
 
             def heard() -> bool:
                 asked, nodes = time.monotonic(), ask(leader, "nodes", viewer)[1]
                 return all(node["silence_ms"] < 1000 * (asked - since) for node in nodes.values())
 
-            until(heard, "packets that are sealed and understood")
+            wait_until(heard, "packets that are sealed and understood")
 
         for lines in (f"{old}\n{new}\n", f"{new}\n{old}\n", f"{new}\n"):  # a new key, without losing a leader
             keys.write_text(lines)
@@ -174,14 +177,14 @@ def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
             spoil()
             reload()
             for name in THREE:
-                until(lambda name=name: "tokens" in ask(name, "status", viewer)[1]["errors"], "the error")
+                wait_until(lambda name=name: "tokens" in ask(name, "status", viewer)[1]["errors"], "the error")
                 assert cluster.ask(name, "status")[0] == 401
             assert {leader_of(name) for name in THREE} == {leader}
             for file, text in ((tokens, good), (keys, f"{new}\n")):
                 file.unlink(missing_ok=True)
                 private(file, text)
         tokens.write_text("[]\n")
-        until(lambda: ask("alpha", "status", viewer)[0] == 401, "all tokens to be revoked")
+        wait_until(lambda: ask("alpha", "status", viewer)[0] == 401, "all tokens to be revoked")
 
 
 @pytest.mark.slow
@@ -194,7 +197,7 @@ def test_reports_are_for_one_node_and_good_once(tmp_path: Path) -> None:
         leader = cluster.wait_leader()
         cluster.wait_stable()
         one, other = followers(cluster, leader)
-        report = until(lambda: (cluster.ask(leader, "nodes")[1] or {})[one]["report"])
+        report = wait_until(lambda: (cluster.ask(leader, "nodes")[1] or {})[one]["report"])
 
         def signed(document: Any, sender: str = one, to: str = leader) -> tuple[bytes, dict[str, str]]:
             body = json.dumps(document).encode()
@@ -207,7 +210,7 @@ def test_reports_are_for_one_node_and_good_once(tmp_path: Path) -> None:
         assert cluster.ask(leader, "node_report", body, **headers)[0] == 200
         assert cluster.ask(leader, "node_report", body, **headers)[0] == 401
         cluster.signal(leader, signal.SIGHUP)  # it used to forget what it had seen
-        until(lambda: "reloaded" in cluster.log(leader), "new content")
+        wait_until(lambda: "reloaded" in cluster.log(leader), "new content")
         assert cluster.ask(leader, "node_report", body, **headers)[0] == 401
         for bad in (
             {**report, "instances": 7},
@@ -232,7 +235,7 @@ def test_a_leader_that_was_stopped_follows(tmp_path: Path) -> None:
         cluster.states(one, {leader: "dead"})
         assert cluster.ask(one, f"status?node={leader}")[0] == 503
         cluster.states(one, {})
-        new = until(lambda: (found := cluster.wait_leader(followers(cluster, leader))) != leader and found)
+        new = wait_until(lambda: (found := cluster.wait_leader(followers(cluster, leader))) != leader and found)
         cluster.signal(leader, signal.SIGCONT)
         assert cluster.wait_leader() == new
         events = cluster.ask(leader, "election")[1]["events"]
@@ -246,8 +249,8 @@ def test_a_scheduler_that_fails_on_the_leader_only_makes_another_lead(tmp_path: 
         leader = cluster.wait_leader()
         cluster.wait_stable()
         cluster.write(leader, "scheduler/v1/main.py", "def scheduler(input):\n  raise ValueError\n")
-        new = until(lambda: (found := cluster.wait_leader()) != leader and found)
-        until(lambda: cluster.status(new)["errors"] == {}, "nothing wrong there")
+        new = wait_until(lambda: (found := cluster.wait_leader()) != leader and found)
+        wait_until(lambda: cluster.status(new)["errors"] == {}, "nothing wrong there")
         assert cluster.processes[leader].poll() is None
 
 
@@ -256,7 +259,9 @@ def test_a_new_leader_whose_scheduler_raises_changes_nothing(tmp_path: Path) -> 
     on_every_node = SITE.replace("instances: 3", "instances: {per-node: 1}")  # also on one that starts late
     with running_cluster(tmp_path, *THREE, roles=on_every_node) as cluster:
         leader = cluster.wait_leader()
-        until(lambda: all((tmp_path / name / "rendered.txt").exists() for name in THREE), "an instance on every node")
+        wait_until(
+            lambda: all((tmp_path / name / "rendered.txt").exists() for name in THREE), "an instance on every node"
+        )
         known = cluster.wait_stable()
         rest = followers(cluster, leader)
         nodes = cluster.ask(leader, "schedule")[1]["data"]["nodes"]
@@ -265,15 +270,15 @@ def test_a_new_leader_whose_scheduler_raises_changes_nothing(tmp_path: Path) -> 
             path = tmp_path / name / "rendered.txt"
             return path.exists() and json.loads(path.read_text()) == nodes[name]["roles"]["site"]["daemons"]
 
-        until(lambda: all(rendered(name) for name in rest))
+        wait_until(lambda: all(rendered(name) for name in rest))
         for name in rest:
             cluster.write(name, "scheduler/v1/main.py", "def scheduler(input):\n  raise ValueError\n")
-        until(lambda: all(cluster.status(name)["scheduler"]["engine"] == "python" for name in rest))
+        wait_until(lambda: all(cluster.status(name)["scheduler"]["engine"] == "python" for name in rest))
         cluster.kill(leader)
-        new = until(lambda: (found := cluster.wait_leader()) != leader and found)
-        until(lambda: "ValueError" in cluster.status(new)["errors"].get("scheduler", ""))
+        new = wait_until(lambda: (found := cluster.wait_leader()) != leader and found)
+        wait_until(lambda: "ValueError" in cluster.status(new)["errors"].get("scheduler", ""))
         (other,) = followers(cluster, new)
-        until(lambda: cluster.status(other)["schedule_status"] == "waiting")
+        wait_until(lambda: cluster.status(other)["schedule_status"] == "waiting")
         assert cluster.ask(other, "schedule")[1]["hash"] == known
         assert all(rendered(name) for name in rest)
 
@@ -287,7 +292,7 @@ def test_an_old_schedule_comes_back(tmp_path: Path) -> None:
         assert len(cluster.ask("alpha", "schedules")[1]) >= 2
         assert cluster.ask("alpha", f"diff?from={first[:12]}&to=now")[1]["changes"]
         assert cluster.ask("alpha", "restore", {"hash": first[:12]})[0] == 200
-        until(lambda: "overrides" not in cluster.ask("alpha", "schedule")[1]["data"]["state"]["site"])
+        wait_until(lambda: "overrides" not in cluster.ask("alpha", "schedule")[1]["data"]["state"]["site"])
 
 
 @pytest.mark.slow
@@ -315,7 +320,7 @@ def test_with_certificates_tokens_and_transfer_workers_are_served(
                 return len(found) == 1 and None not in found
             return False
 
-        until(schedules, "one schedule, fetched with TLS")
+        wait_until(schedules, "one schedule, fetched with TLS")
         action = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
         assert all(agent.send_action(action)["ok"] for agent in agents)
 
@@ -329,9 +334,9 @@ def test_with_certificates_tokens_and_transfer_workers_are_served(
 
 def check_transfer_workers(cluster: Cluster, agent: Client) -> None:
     """A worker on alpha reports to the leader, and downloads a backup from beta, but only from a trusted one."""
-    until(Operations(agent, None, print).are_available, "operations without the procedure for older nodes")
+    wait_until(Operations(agent, None, print).are_available, "operations without the procedure for older nodes")
     own_volumes = cluster.directory / "alpha/var/volumes.json"
-    until(own_volumes.exists)
+    wait_until(own_volumes.exists)
     peers = {name: Peer(id=node["id"], address=node["address"]) for name, node in agent.get("/v1/nodes").items()}
     worker = Agents(Order(id="0" * 16, node="alpha", steps=[], peers=peers), own_volumes)
 
@@ -339,7 +344,7 @@ def check_transfer_workers(cluster: Cluster, agent: Client) -> None:
         worker.report(Progress(stage=10))
         return agent.get("/v1/nodes")["alpha"]["report"]["volume_operations"]
 
-    assert until(reported) == {"0" * 16: {"stage": 10}}
+    assert wait_until(reported) == {"0" * 16: {"stage": 10}}
     backup = cluster.directory / "beta/var/backups/site/data/20261224T180000Z.dump"
     backup.parent.mkdir(parents=True)
     backup.write_text("rows")

@@ -15,7 +15,8 @@ from manor.kernel import mounts
 from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
 from tests.compose.unbuilt_release import release_with
-from tests.verwalter.cluster import ALONE, running_cluster, until
+from tests.verwalter.cluster import ALONE, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -61,7 +62,9 @@ def test_a_command_outlasts_the_end_of_the_leadership_that_got_its_action(pair):
     response = act(SimpleNamespace(send_action=send_action), role="site", action="remove")
     assert codes[0] == "unconfirmed"
     assert response == {"ok": True, "message": "removed"}
-    until(lambda: all(pair.ask(name, "schedule")[1]["data"]["roles"]["site"]["version"] is None for name in pair.names))
+    wait_until(
+        lambda: all(pair.ask(name, "schedule")[1]["data"]["roles"]["site"]["version"] is None for name in pair.names)
+    )
 
 
 @pytest.mark.slow
@@ -88,14 +91,14 @@ def test_a_failed_log_disk_stops_no_rendering_and_its_error_clears(tmp_path):
     mounts.mount("logs", logs, "tmpfs", 0, "size=1m")
     try:
         with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
-            until((rendered := tmp_path / "alpha/rendered.txt").exists)
+            wait_until((rendered := tmp_path / "alpha/rendered.txt").exists)
             assert not left.exists()
-            until(lambda: cluster.ask("alpha", "logs/deployments")[1])
+            wait_until(lambda: cluster.ask("alpha", "logs/deployments")[1])
             mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT | mounts.MS_RDONLY)
             assert cluster.ask("alpha", "action", SCALE)[0] == 200
-            until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""))
+            wait_until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""))
             assert "Read-only" in cluster.status("alpha")["errors"]["disk"]
             mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT)
-            until(lambda: "disk" not in cluster.status("alpha")["errors"])
+            wait_until(lambda: "disk" not in cluster.status("alpha")["errors"])
     finally:
         mounts.unmount(logs, lazy=True)

@@ -16,9 +16,10 @@ from manor.verwalter.election.membership import ListedPeer, Membership
 from manor.verwalter.render.protocol import RenderResult
 from manor.verwalter.scheduler.engines import Result
 from manor.verwalter.settings import Settings
-from tests.verwalter.cluster import ALONE, Cluster, until
+from tests.verwalter.cluster import ALONE, Cluster
 from tests.verwalter.render.test_manual_runs import new_deployer
 from tests.verwalter.scheduler.test_rounds import Scheduler, leader, rounds_of, run_rounds
+from tests.waiting import wait_until
 
 
 def settings(text):
@@ -122,7 +123,7 @@ def test_a_daemon_leads_a_minority_times_a_command_out_and_prunes_its_logs(tmp_p
         cluster.start("a")
         assert cluster.wait_leader() == "a"
         assert cluster.status("a")["partition"]["majority"] is False
-        render, *_ = until(lambda: cluster.ask("a", "logs/deployments?role=site")[1], "a render")
+        render, *_ = wait_until(lambda: cluster.ask("a", "logs/deployments?role=site")[1], "a render")
         assert render["error"] == "`sleep 100`: still running after 1 s, killed"
         assert [key for key, path in logs.items() if path.exists()] == [("audit", 2)]
     finally:

@@ -13,7 +13,8 @@ import pytest
 from manor.kernel.files import write_whole
 from manor.verwalter import ctl, metadata
 from manor.verwalter.config_check import find_problems
-from tests.verwalter.cluster import ALONE, Cluster, running_cluster, until, with_sandbox
+from tests.verwalter.cluster import ALONE, Cluster, running_cluster, with_sandbox
+from tests.waiting import wait_until
 
 
 def test_invalid_promql_is_reported_with_its_position(tmp_path):
@@ -52,7 +53,7 @@ def test_without_inotify_changes_are_found_by_polling(tmp_path, monkeypatch):
 def test_sighup_during_startup_and_an_impure_scheduler_after_it(tmp_path):
     with running_cluster(tmp_path, "a", settings=ALONE) as cluster:
         daemon = cluster.processes["a"]
-        until(lambda: re.search("msgspec", Path(f"/proc/{daemon.pid}/maps").read_text()), "the first imports")
+        wait_until(lambda: re.search("msgspec", Path(f"/proc/{daemon.pid}/maps").read_text()), "the first imports")
 
         def has_scheduled():
             assert daemon.poll() is None
@@ -61,9 +62,9 @@ def test_sighup_during_startup_and_an_impure_scheduler_after_it(tmp_path):
                 cluster.signal("a", signal.SIGHUP)
             return status.get("schedule_id")
 
-        until(has_scheduled)
+        wait_until(has_scheduled)
         cluster.write("a", "scheduler/v1/main.py", "import os\ndef scheduler(_): return {'pid': os.getpid()}\n")
-        until(lambda: "scheduler_impure" in cluster.status("a")["errors"], "the purity check")
+        wait_until(lambda: "scheduler_impure" in cluster.status("a")["errors"], "the purity check")
         assert cluster.status("a")["scheduler"]["rounds"] < 100
 
 
@@ -84,16 +85,16 @@ def test_a_dead_or_stopped_lithos_and_a_pending_sandbox_change_are_reported(tmp_
 
     try:
         cluster.start()
-        until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
+        wait_until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
         assert report()["instances"]["site/web-a.0"]["error"] == "changed"
-        until(lambda: report()["supervisor_stopped"])
+        wait_until(lambda: report()["supervisor_stopped"])
 
         running = {"written": 0, "boot_id": "", "master": os.getpid(), "instances": []}
         write_whole(tmp_path / "a/run/status.json", json.dumps(running).encode())
-        until(lambda: "config" not in cluster.status("a").get("errors", {}))
-        until(lambda: not report()["supervisor_stopped"])
+        wait_until(lambda: "config" not in cluster.status("a").get("errors", {}))
+        wait_until(lambda: not report()["supervisor_stopped"])
         (tmp_path / "a/run/status.json").unlink()  # as `systemctl stop lithos` does
-        until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
+        wait_until(lambda: "lithos_tree is not running" in cluster.status("a").get("errors", {}).get("config", ""))
         assert report()["supervisor_stopped"]
     finally:
         cluster.close()

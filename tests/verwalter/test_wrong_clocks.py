@@ -30,8 +30,9 @@ from manor.verwalter.render.deployer import Deployer, Renderer
 from manor.verwalter.render.logs import DeploymentLogs
 from manor.verwalter.render.protocol import RenderResult
 from manor.verwalter.storage import SCHEDULES_KEPT, Storage
-from tests.verwalter.cluster import ALONE, Cluster, until
+from tests.verwalter.cluster import ALONE, Cluster
 from tests.verwalter.render.test_applied_schedule import options_in
+from tests.waiting import wait_until
 from tests.wrong_clock import MONTH_S, build_library, set_clock
 from tests.wrong_clock import step_clock as step_clock
 
@@ -69,7 +70,7 @@ def scale(cluster, name, count):
     client(cluster, name).send_action({"role": "site", "action": "scale", "daemon": "web", "count": count})
     schedule = cluster.wait_stable()
     nodes = lambda: client(cluster, name).get("/v1/nodes").values()  # noqa: E731
-    until(lambda: all((node["report"] or {}).get("schedule") == schedule for node in nodes()), "all reports")
+    wait_until(lambda: all((node["report"] or {}).get("schedule") == schedule for node in nodes()), "all reports")
     return client(cluster, name).get("/v1/schedule")["data"]["state"]["site"]
 
 
@@ -95,7 +96,7 @@ def test_three_nodes(tmp_path, monkeypatch, capsys):
             set_clock(tmp_path, wrong, seconds_ahead)
             cause = f"the clock of {wrong} is 30 days off, so nodes refuse each other's requests"
             for name in cluster.names:
-                until(lambda name=name, cause=cause: problems(cluster, name)[:1] == [cause], f"{name}: {cause}")
+                wait_until(lambda name=name, cause=cause: problems(cluster, name)[:1] == [cause], f"{name}: {cause}")
             with pytest.raises(Refused, match=f"the clocks of {follower} and {leader} differ by 30 days"):
                 scale(cluster, follower, 9)
             assert run_on(cluster, follower, status.main, monkeypatch) == 1
@@ -107,7 +108,7 @@ def test_three_nodes(tmp_path, monkeypatch, capsys):
             scale(cluster, leader, count + 4)
 
             set_clock(tmp_path, wrong, 0)
-            until(lambda: not any("clock" in text for name in cluster.names for text in problems(cluster, name)))
+            wait_until(lambda: not any("clock" in text for name in cluster.names for text in problems(cluster, name)))
             state = scale(cluster, follower, count)
             assert state["version_ts"] == first["version_ts"]
             assert state["overrides"]["web"]["ts"] == pytest.approx(1000 * time.time(), abs=120_000)
@@ -126,7 +127,7 @@ def test_a_lone_node_and_the_operators_computer(tmp_path, monkeypatch, capsys, s
         for node_s, computer_s, words in [(MONTH_S, 0, "ahead of"), (-MONTH_S, 0, "behind"), (0, MONTH_S, "behind")]:
             set_clock(tmp_path, "alpha", node_s)
             step_clock(computer_s)
-            until(lambda: 3000 < maintenance_left_s() < 3610, "the maintenance still ends in an hour")
+            wait_until(lambda: 3000 < maintenance_left_s() < 3610, "the maintenance still ends in an hour")
             assert run_on(cluster, "alpha", status.main, monkeypatch) == 1
             assert f"! the cluster's clock is 30 days {words} this computer's" in capsys.readouterr().out
         step_clock(0)

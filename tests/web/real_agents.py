@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from manor.http.client import Client
-from tests.cantal.agent_runner import wait_until
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 BIN = Path(sys.executable).parent
 DEADLINE_S = 120.0

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from manor.http.static_files import APPLICATION
-from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, introduce, running, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, introduce, running
+from tests.waiting import wait_until
 from tests.web.browser_tests import run
 from tests.web.real_agents import one_machine
 

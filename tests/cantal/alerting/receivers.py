@@ -9,8 +9,8 @@ import subprocess
 import threading
 import urllib.request
 
-from tests.cantal.agent_runner import wait_until
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 
 class _Smtp(socketserver.StreamRequestHandler):

@@ -6,11 +6,12 @@ import signal
 import pytest
 
 from manor.cantal.command import main
-from tests.cantal.agent_runner import Agent, introduce, running, wait_until
+from tests.cantal.agent_runner import Agent, introduce, running
 from tests.cantal.alerting.receivers import alertmanager, mail_server
 from tests.cantal.integrations.test_integrations import target  # noqa: F401
 from tests.cantal.sources.test_containers import put
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

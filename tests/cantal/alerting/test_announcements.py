@@ -14,7 +14,8 @@ from manor.model.views.announcements import list_announcements
 from manor.model.views.events import ReleaseEvent
 from tests.cantal.agent_runner import Agent, running
 from tests.cantal.integrations.test_integrations import target  # noqa: F401
-from tests.verwalter.cluster import ALONE, running_cluster, until
+from tests.verwalter.cluster import ALONE, running_cluster
+from tests.waiting import wait_until
 
 
 def announce(history, **state):
@@ -86,13 +87,13 @@ def test_a_webhook_gets_each_once_although_verwalter_restarts(tmp_path, target):
         return [alert["annotations"]["summary"] for alert in alerts if alert["labels"]["alertname"] == "ManorRelease"]
 
     def act(**action):
-        until(lambda: (cluster.ask("alpha", "action", {"role": "site", **action})[1] or {}).get("ok"))
+        wait_until(lambda: (cluster.ask("alpha", "action", {"role": "site", **action})[1] or {}).get("ok"))
 
     receiver = {"webhook": f"http://127.0.0.1:{target.server_address[1]}/", "deployments": True}
     (tmp_path / "receivers.json").write_text(json.dumps({"hook": receiver}))
     with running_cluster(tmp_path, "alpha", settings=ALONE) as cluster:
         cluster.wait_stable()
-        until(lambda: cluster.ask("alpha", "announcements")[1], "the first version, which precedes the receiver")
+        wait_until(lambda: cluster.ask("alpha", "announcements")[1], "the first version, which precedes the receiver")
         flags = (
             f"--verwalter-url={cluster.address['alpha']}:{cluster.port}",
             f"--receivers-file={tmp_path}/receivers.json",
@@ -102,10 +103,10 @@ def test_a_webhook_gets_each_once_although_verwalter_restarts(tmp_path, target):
             agent.prometheus("alerts")  # alerting has started
             cluster.write("alpha", "runtime/site/v2.yaml", "daemons: {web: {image: site.v2}}")
             act(action="force_version", version="v2")
-            until(received, deadline_s=120)
+            wait_until(received, within_s=120)
             cluster.kill("alpha")
             cluster.start("alpha")
             cluster.wait_stable()
             act(action="rollback")
-            until(lambda: received()[1:], deadline_s=120)
+            wait_until(lambda: received()[1:], within_s=120)
     assert received() == ["site: v2 is deployed", "site: v2 is being rolled back by an operator"]

@@ -17,7 +17,8 @@ from manor.kernel.files import write_whole
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from tests.cantal.agent_runner import Agent, running
-from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
+from tests.verwalter.cluster import ALONE, SITE, running_cluster
+from tests.waiting import wait_until
 
 LOOP = Problem(
     kind="crash_loop", severity="critical", role="shop", message="shop: web is in a crash loop", remedy="Read it.",
@@ -77,7 +78,7 @@ def test_an_agent_gets_the_words_from_a_verwalter_that_needs_credentials(tmp_pat
             return " ".join(found["annotations"]["summary"] for found in agent.prometheus("alerts")["alerts"])
 
         with running(agent):
-            until(lambda: "site: 2 of web cannot be placed" in summaries(), deadline_s=120)
+            wait_until(lambda: "site: 2 of web cannot be placed" in summaries(), within_s=120)
 
 
 def test_a_problem_does_not_resolve_while_no_leader_looks_for_it():

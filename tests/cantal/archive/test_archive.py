@@ -17,8 +17,9 @@ from manor.cantal.promql.syntax import parse
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
-from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, wait_until
+from tests.cantal.agent_runner import WITH_CONTAINERS, Agent
 from tests.cantal.fanout.cluster_of_stores import cluster_of
+from tests.waiting import wait_until
 
 TICK, MINUTE, HOUR, DAY = 10_000, 60_000, 3_600_000, 86_400_000
 START = 20_000 * DAY

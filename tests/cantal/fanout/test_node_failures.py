@@ -15,15 +15,8 @@ from typing import Any
 
 import pytest
 
-from tests.cantal.agent_runner import (
-    INTERVAL_S,
-    WITH_CONTAINERS,
-    Agent,
-    introduce,
-    own_network_namespace,
-    running,
-    wait_until,
-)
+from tests.cantal.agent_runner import INTERVAL_S, WITH_CONTAINERS, Agent, introduce, own_network_namespace, running
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

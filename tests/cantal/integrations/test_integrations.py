@@ -28,9 +28,10 @@ from manor.cantal.integrations.scrape import Target as Scraped
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
-from tests.cantal.agent_runner import AGENT, WITH_CONTAINERS, Agent, running, wait_until
+from tests.cantal.agent_runner import AGENT, WITH_CONTAINERS, Agent, running
 from tests.cantal.fanout.cluster_of_stores import filled
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

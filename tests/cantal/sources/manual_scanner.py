@@ -16,6 +16,7 @@ from manor.cantal.sources.app_metrics import Limits
 from manor.cantal.sources.readers import Tick
 from manor.cantal.store.series import SeriesTable
 from manor.cantal.store.store import Store
+from tests.waiting import wait_until
 
 INTERVAL_MS = 2_000
 
@@ -46,12 +47,13 @@ class Scanned:
 
     def until(self, condition: Callable[[], Any], within_s: float = 120, what: str = "") -> Any:
         """Scan until it holds; the thread that opens files needs its time."""
-        deadline = time.monotonic() + within_s
-        while not (found := condition()):
-            assert time.monotonic() < deadline, what or "not in time"
-            self.scan()
-            time.sleep(0.01)
-        return found
+
+        def check_or_scan():
+            if not (found := condition()):
+                self.scan()
+            return found
+
+        return wait_until(check_or_scan, what, within_s)
 
     def ask(self, promql: str) -> dict[Labels, float]:
         """An instant query at the newest tick."""

@@ -15,9 +15,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from manor.cantal.exposition import family_of, metadata_of
 from manor.cantal.sources.hardware import FileSystems
 from manor.cantal.sources.readers import SLOW
-from tests.cantal.agent_runner import wait_until
 from tests.cantal.sources.manual_scanner import Scanned
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -14,7 +14,8 @@ import pytest
 
 from manor.kernel import mounts
 from manor.kernel.files import write_whole
-from tests.lithos.machine import SLEEPER, Machine, wait_until
+from tests.lithos.machine import SLEEPER, Machine
+from tests.waiting import wait_until
 
 PLACE = re.compile(r"^\S+:\d+:\d+: (Parse|Validation|Decode) Error: ")
 WEB: dict[str, Any] = {"image": "first", "config": "/config/web.yaml"}

@@ -8,7 +8,8 @@ import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from tests.lithos.machine import SLEEPER, Machine, wait_until
+from tests.lithos.machine import SLEEPER, Machine
+from tests.waiting import wait_until
 
 WEB = {"web": {"image": "now", "config": "/config/web.yaml"}}
 

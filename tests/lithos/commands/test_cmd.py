@@ -21,8 +21,9 @@ from manor.kernel import mounts
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.start import is_alive
 from manor.lithos.process_config import Places, read_job_result, read_master
-from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 PATH = {"PATH": "/bin"}
 TERMINAL_SCRIPT = """

@@ -23,7 +23,8 @@ from manor.volumes.fence import FenceRequest
 from manor.volumes.request import VolumeRequest
 from manor.volumes.stale_writes import CLOCK_SKEW_MS, is_written_after
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
-from tests.lithos.machine import BIN, wait_until
+from tests.lithos.machine import BIN
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("image")]
 KEY = "shop/data"

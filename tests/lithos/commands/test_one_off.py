@@ -6,7 +6,8 @@ import pytest
 
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.process_config import running_commands
-from tests.lithos.machine import BIN, shell, wait_until
+from tests.lithos.machine import BIN, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -12,7 +12,7 @@ import pytest
 from manor.lithos.fingerprints import outside, volume_scan
 from manor.lithos.fingerprints.observer import Container, Project, ProjectObserver
 from manor.model.data_observation import DataRequest
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 REQUEST = DataRequest(id="1", baseline="1", entries={"web-b": ("data",)})
 

@@ -14,8 +14,8 @@ import pytest
 from manor.kernel.files import write_whole
 from manor.model.data_observation import DataRequest
 from manor.model.network.service_map import ServiceMap
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

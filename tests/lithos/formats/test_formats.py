@@ -37,7 +37,7 @@ from manor.lithos.log import log, open_log
 from manor.lithos.master import publish
 from manor.lithos.master.lock import MasterLock, running_master
 from tests.lithos.desired_state import entry
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 RECORD = Record(
     name="shop/web.0",

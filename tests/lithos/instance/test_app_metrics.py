@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.cantal.agent_runner import WITH_CONTAINERS, Agent, running
-from tests.lithos.machine import Machine, shell, wait_until
+from tests.lithos.machine import Machine, shell
+from tests.waiting import wait_until
 
 WEB = {"web": {"image": "first", "config": "/config/web.yaml"}}
 COUNT = "from prometheus_client import Counter; Counter('orders_of_container', 'Orders.').inc(7)"

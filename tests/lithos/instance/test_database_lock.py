@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from manor.lithos.instance.database_lock import CLAIMS_FILE, WRITER_FILE
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

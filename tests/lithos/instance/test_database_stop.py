@@ -14,8 +14,8 @@ from manor.lithos.commands.fence import fence_volumes, lift_fence
 from manor.lithos.formats.master_config import Places
 from manor.lithos.process_config import read_killed_servers, read_master
 from manor.volumes.fence import FenceRequest, LiftRequest, LiftResult
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -8,7 +8,8 @@ import stat
 from pathlib import Path
 from typing import Any
 
-from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import SLEEPER, Machine, shell
+from tests.waiting import wait_until
 
 PATH = {"PATH": "/bin"}
 WEB = {"web": {"image": "first", "config": "/config/web.yaml"}}

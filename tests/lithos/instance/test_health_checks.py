@@ -27,8 +27,9 @@ from manor.lithos.instance.health_checks import CONCURRENT_PROBES_PER_SANDBOX, P
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.master.threads import in_thread
 from tests.lithos.desired_state import instance
-from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import SLEEPER, Machine, shell
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 WITH_PATH = {"environ": {"PATH": "/bin"}}
 

@@ -8,7 +8,8 @@ from manor.kernel import process
 from tests.lithos.commands.test_one_off import ONE_OFF, prepare
 from tests.lithos.instance.test_own_ids import WEB
 from tests.lithos.instance.test_undisturbed import start
-from tests.lithos.machine import shell, wait_until
+from tests.lithos.machine import shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.lithos.instance.test_own_ids import WEB
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -26,7 +26,8 @@ from manor.lithos.process_config import Line
 from manor.model.output_page import OutputQuery
 from manor.verwalter.api.log_search import LogSearch
 from tests.lithos.desired_state import limits
-from tests.lithos.machine import BIN, PATIENCE_S, Machine, shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, Machine, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

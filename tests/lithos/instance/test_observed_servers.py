@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from manor.lithos.instance.database_lock import CLAIMS_FILE, WRITER_FILE
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.lithos.machine import BIN, shell, wait_until
+from tests.lithos.machine import BIN, shell
 from tests.lithos.master.test_crash_recovery import changed
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -18,7 +18,8 @@ from manor.lithos.instance import data_volumes
 from manor.lithos.instance.own_ids import allocate_range, closing_fd
 from manor.lithos.process_config import encrypt_secret
 from manor.lithos.validation.results import HostPath
-from tests.lithos.machine import BIN, PATIENCE_S, shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -11,9 +11,10 @@ from manor.lithos.formats.container import DataVolume
 from manor.lithos.instance.hostname import hostname_of
 from tests.lithos.desired_state import instance, limits
 from tests.lithos.instance.test_own_ids import WEB, config, run
-from tests.lithos.machine import SLEEPER, shell, wait_until
+from tests.lithos.machine import SLEEPER, shell
 from tests.lithos.master.test_crash_recovery import changed
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 
 @pytest.fixture

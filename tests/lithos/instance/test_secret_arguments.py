@@ -1,7 +1,7 @@
 """Secret arguments reach the program, its probes and backups, and no file that a user can read."""
 
 from manor.lithos.process_config import encrypt_secret
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 PASSWORD = "hunter2 'é' $x @{y}\n"
 

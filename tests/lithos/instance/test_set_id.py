@@ -14,7 +14,8 @@ from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privile
 from manor.lithos.validation.capabilities import USEFUL_EXTRAS, explain_no_effect
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 from tests.lithos.instance.test_own_ids import WEB, config, run
-from tests.lithos.machine import shell, wait_until
+from tests.lithos.machine import shell
+from tests.waiting import wait_until
 
 # busybox would give up its privileges.
 WHO = r"""

@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.lithos.machine import PATIENCE_S, Machine, shell, wait_until
+from tests.lithos.machine import PATIENCE_S, Machine, shell
 from tests.ports import free_port
+from tests.waiting import wait_until
 
 
 def server(port: int, fd: int = 3, **options: Any) -> dict[str, Any]:

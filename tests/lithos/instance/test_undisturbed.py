@@ -9,7 +9,8 @@ import pytest
 
 from manor.kernel import process
 from tests.lithos.instance.test_own_ids import WEB
-from tests.lithos.machine import BIN, shell, wait_until
+from tests.lithos.machine import BIN, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

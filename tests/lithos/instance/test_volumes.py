@@ -13,7 +13,7 @@ import pytest
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.verwalter.api.logs import LogHandlers
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
-from tests.lithos.machine import wait_until
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("image")]
 

@@ -19,8 +19,9 @@ from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations.evidence import ClusterKnowledge
 from manor.volumes.fence import FenceRequest
 from manor.volumes.pin import read_pins
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.provision.installed_node import installed_node
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

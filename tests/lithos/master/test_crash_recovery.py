@@ -18,8 +18,9 @@ from manor.kernel import cgroups, mounts
 from manor.kernel.process import boot_id, parent
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.start import is_alive
-from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.simulation_size import size
+from tests.waiting import wait_until
 
 PATH = {"PATH": "/bin"}
 WEB: dict[str, Any] = {"image": "first", "config": "/config/web.yaml"}

@@ -9,8 +9,9 @@ import pytest
 from manor.kernel import mounts
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.instance.log_rotation import note_time, rotate_open
-from tests.lithos.machine import BIN, SLEEPER, shell, wait_until
+from tests.lithos.machine import BIN, SLEEPER, shell
 from tests.lithos.master.test_crash_recovery import WEB, kill, wait_other_pid
+from tests.waiting import wait_until
 
 TICKER = shell("while :; do echo tick; /bin/busybox sleep 0.1; done", **{"restart-timeout": 0})
 NAME = "shop/web.0"

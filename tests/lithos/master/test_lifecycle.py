@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from manor.lithos.formats.state import RecordStore
-from tests.lithos.machine import SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import SLEEPER, Machine, shell
+from tests.waiting import wait_until
 
 WEB = {"web": {"image": "first", "config": "/config/web.yaml", "instances": 2}}
 

@@ -19,9 +19,10 @@ from typing import Any
 import pytest
 
 from manor.kernel import cgroups, mounts, process
-from tests.lithos.machine import Machine, shell, wait_until
+from tests.lithos.machine import Machine, shell
 from tests.ports import free_port
 from tests.simulation_size import seeds, size
+from tests.waiting import wait_until
 
 EVENTS = size(200, 12, few=60)
 SEEDS = seeds(3, 1, 1)

@@ -5,7 +5,8 @@ import signal
 
 import pytest
 
-from tests.lithos.machine import SLEEPER, shell, wait_until
+from tests.lithos.machine import SLEEPER, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -16,7 +16,8 @@ import msgspec
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import write_whole
 from manor.verwalter.scheduler.services import service_map
-from tests.lithos.machine import PATIENCE_S, SLEEPER, Machine, shell, wait_until
+from tests.lithos.machine import PATIENCE_S, SLEEPER, Machine, shell
+from tests.waiting import wait_until
 
 CONFIGS = {
     "server": {"executable": "/bin/guest", "arguments": ["listen", "80"], "readiness": {"tcp": "80", "interval": 0.1}},

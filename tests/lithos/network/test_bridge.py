@@ -14,7 +14,8 @@ import pytest
 from manor.kernel import namespaces, netlink
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.bridge import make_bridge
-from tests.lithos.machine import PATIENCE_S, Machine, shell, wait_until
+from tests.lithos.machine import PATIENCE_S, Machine, shell
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

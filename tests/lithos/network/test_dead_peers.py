@@ -13,9 +13,10 @@ from manor.kernel.tcp_diagnostics import list_sockets, open_channel
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.dead_peers import SILENT_S, dead_networks
 from manor.model.network.service_map import ClusterNode, ServiceMap
-from tests.lithos.machine import SLEEPER, shell, wait_until
+from tests.lithos.machine import SLEEPER, shell
 from tests.lithos.network.lan import Lan
 from tests.lithos.network.test_overlay import service, settle, start
+from tests.waiting import wait_until
 
 ESTABLISHED = b"\x01"
 CONFIGS = {

@@ -9,9 +9,10 @@ import socket
 import pytest
 
 from manor.kernel.files import write_whole
-from tests.lithos.machine import SLEEPER, wait_until
+from tests.lithos.machine import SLEEPER
 from tests.lithos.network.lan import CONFIGS, Lan
 from tests.lithos.network.test_overlay import service, settle, start
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -8,9 +8,9 @@ import pytest
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
-from tests.lithos.machine import wait_until
 from tests.lithos.network.lan import CONFIGS, Lan
 from tests.lithos.network.test_overlay import service, settle, start
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

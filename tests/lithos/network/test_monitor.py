@@ -11,8 +11,8 @@ from manor.lithos.network.closed_ports import find_closed_ports
 from manor.lithos.network.monitor import NetworkMonitor
 from manor.lithos.network.peer_checks import plan_probes
 from manor.model.network.service_map import ClusterNode, ServiceMap
-from tests.lithos.machine import wait_until
 from tests.lithos.network.lan import Lan
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

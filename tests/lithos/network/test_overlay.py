@@ -12,8 +12,9 @@ import pytest
 from manor.kernel import cgroups, netlink
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.network.name_service import NameService
-from tests.lithos.machine import shell, wait_until
+from tests.lithos.machine import shell
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

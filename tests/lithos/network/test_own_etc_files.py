@@ -3,8 +3,9 @@
 import pytest
 
 from manor.lithos.network.hosts_file import merge_services
-from tests.lithos.machine import shell, wait_until
+from tests.lithos.machine import shell
 from tests.lithos.network.test_overlay import lan, service, settle, start  # noqa: F401 (a fixture)
+from tests.waiting import wait_until
 
 SCRIPT = "echo 192.0.2.9 added >> /etc/hosts && echo options rotate >> /etc/resolv.conf && echo done; exec sleep 1000"
 

@@ -21,8 +21,9 @@ from manor.lithos.network.relay import WAITING_MAX, Relay
 from manor.lithos.network.routing import Routes
 from manor.lithos.network.watcher import NetworkWatcher, idle_time
 from manor.lithos.slots import changed
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -18,8 +18,8 @@ from manor.lithos.network import dns
 from manor.lithos.self_test.protocol import Check, Outcome, Result, Start, View
 from manor.provision.proof import TOO_OLD, run_group
 from manor.provision.proof_plan import plan_services
-from tests.lithos.machine import wait_until
 from tests.lithos.network.lan import Lan
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

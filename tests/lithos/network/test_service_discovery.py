@@ -10,8 +10,8 @@ import pytest
 
 from manor.kernel import netlink
 from manor.lithos.formats.state import RecordStore
-from tests.lithos.machine import wait_until
 from tests.lithos.network.lan import CONFIGS, Lan, load
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -16,9 +16,10 @@ from manor.lithos.formats.state import Drain, RecordStore
 from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.streams import read_streams
 from manor.model.ingress.routes import declared_routes
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.lithos.network.lan import CONFIGS, Lan
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

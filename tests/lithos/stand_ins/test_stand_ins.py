@@ -10,8 +10,9 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.lithos.machine import BIN, wait_until
+from tests.lithos.machine import BIN
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

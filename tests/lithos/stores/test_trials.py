@@ -14,8 +14,8 @@ from manor.kernel.files import remove_tree, write_whole
 from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule
 from manor.model.network.service_map import ServiceMap
 from manor.volumes.stores import Succession
-from tests.lithos.machine import wait_until
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 

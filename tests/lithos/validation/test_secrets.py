@@ -12,7 +12,8 @@ from typing import Any
 import pyrage
 import pytest
 
-from tests.lithos.machine import Machine, shell, wait_until
+from tests.lithos.machine import Machine, shell
+from tests.waiting import wait_until
 
 WEB = {"web": {"image": "first", "config": "/config/web.yaml"}}
 PATH = {"PATH": "/bin"}

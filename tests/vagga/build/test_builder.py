@@ -21,7 +21,8 @@ from manor.kernel.files import remove_tree
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.image_store.layers import normalize_layer, walk_files
 from tests.vagga.oci_images import layer, write_layout
-from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in, wait_for
+from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -375,7 +376,7 @@ def test_a_file_that_a_step_makes_is_known_after_the_build(tiny: Tiny) -> None:
 def test_two_builders_of_one_image_build_it_once(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'echo x >> /work/ran; while [ ! -e /work/go ]; do sleep 0.02; done'")
     with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as first:
-        wait_for((project.root / "ran").exists)
+        wait_until((project.root / "ran").exists)
         with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as second:
             assert second.stderr is not None
             assert b"waiting for another process that builds container `tiny`" in second.stderr.readline()
@@ -520,7 +521,7 @@ def test_cleaning_everything_leaves_a_build_what_it_works_on(tiny: Tiny) -> None
     project = tiny(steps="- !Sh 'touch /work/began; while [ ! -e /work/go ]; do sleep 0.05; done'")
     project.settings = "{}"
     with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as build:
-        wait_for((project.root / "began").exists)
+        wait_until((project.root / "began").exists)
         cleaned = project.run("_clean", "--everything").stdout
         project.write("go", "")
         assert build.wait(timeout=120) == 0 and b"kept because in use" in cleaned
@@ -661,7 +662,7 @@ def test_what_is_saved_during_a_build_is_seen_by_the_next_call(tiny: Tiny) -> No
     )
     project.write("f", "old\n")
     with project.start("show", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL):
-        wait_for((project.root / "began").exists)
+        wait_until((project.root / "began").exists)
         project.write("f", "new\n")
         project.write("vagga.yaml", (project.root / "vagga.yaml").read_text().replace("A: old", "A: new"))
         project.write("go", "")
@@ -765,9 +766,9 @@ def test_a_killed_download_of_a_base_leaves_no_tree(project: ProjectFolder) -> N
     with subprocess.Popen(
         [*words, *project.words("_build", "c")], cwd=project.root, env=project.environment(), stderr=subprocess.DEVNULL
     ) as build:
-        wait_for((project.root / "began").exists)
+        wait_until((project.root / "began").exists)
         build.kill()
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
     [left] = (project.root / ".vagga/.cache/bases").glob(".tmp.*")
     os.utime(left, (1, 1))  # as if it had been left a minute ago
     project.out("_build", "other")

@@ -20,7 +20,8 @@ from manor.kernel import mounts
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.image_store.layers import normalize_layer
 from tests.simulation_size import seeds, size
-from tests.vagga.projects import TIMEOUT_S, ProjectFolder, children_of, make_tiny, new_place, processes_in, wait_for
+from tests.vagga.projects import TIMEOUT_S, ProjectFolder, children_of, make_tiny, new_place, processes_in
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -170,7 +171,7 @@ class World:
 
     def check(self) -> None:
         """Also before anything has run again."""
-        wait_for(lambda: not processes_in(self.project.root))
+        wait_until(lambda: not processes_in(self.project.root))
         mounted = [mount.target for mount in mounts.read_mounts() if mount.target.startswith(f"{self.disk}")]
         assert mounted == [str(self.disk)]
         finished = [*self.disk.glob("*/.roots/[!.]*/root"), *self.disk.glob("*/.layers/[!.p]*/diff")]

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.vagga.projects import VAGGA, ProjectFolder, wait_for
+from tests.vagga.projects import VAGGA, ProjectFolder
+from tests.waiting import wait_until
 
 PACKAGING = Path(__file__).resolve().parents[3] / "packaging"
 
@@ -127,7 +128,7 @@ def test_another_pid_namespace_leaves_a_build_alone(tiny: Tiny) -> None:
     project = tiny(steps=wait, containers="other: { setup: [!Text { /other: x }] }")
     project.settings = "{}"  # `_clean --unused` looks at the cache, which is not for others to lose
     with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as build:
-        wait_for((project.root / "began").exists)
+        wait_until((project.root / "began").exists)
         for part in (".roots", ".layers"):
             for path in (project.root / ".vagga" / part).glob(".tmp.*"):
                 os.utime(path, (1, 1))  # old enough to be taken for a leftover

@@ -22,7 +22,8 @@ from typing import Any, Final
 import pytest
 
 from manor.kernel import namespaces
-from tests.vagga.projects import ProjectFolder, shared_cache, wait_for
+from tests.vagga.projects import ProjectFolder, shared_cache
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -49,7 +50,7 @@ def registry(storage: Path, project: ProjectFolder) -> Iterator[str]:
     words = ["docker-registry", "serve", str(config)]
     with project.in_network(lambda: subprocess.Popen(words, stderr=subprocess.DEVNULL)) as process:
         try:
-            wait_for(lambda: project.answers(5000))
+            wait_until(lambda: project.answers(5000))
             yield address
         finally:
             process.kill()

@@ -34,7 +34,8 @@ from manor.vagga.inputs import archives, downloads
 from manor.vagga.inputs.downloads import Fetcher
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.settings import Settings
-from tests.vagga.projects import ProjectFolder, copy_programs, own_project, wait_for
+from tests.vagga.projects import ProjectFolder, copy_programs, own_project
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -247,7 +248,7 @@ def git_daemon(base: Path, project: ProjectFolder) -> Iterator[str]:
     with project.in_network(
         lambda: subprocess.Popen(words, stderr=subprocess.DEVNULL, start_new_session=True)
     ) as process:
-        wait_for(lambda: project.answers(9418))
+        wait_until(lambda: project.answers(9418))
         yield "git://127.0.0.1"
         os.killpg(process.pid, signal.SIGTERM)
 

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.vagga.projects import ProjectFolder, make_tiny, processes_in, wait_for
+from tests.vagga.projects import ProjectFolder, make_tiny, processes_in
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -181,7 +182,7 @@ def test_nothing_is_left_behind(tiny: Tiny, how: str) -> None:
         children = Path(f"/proc/{vagga.pid}/task/{vagga.pid}/children").read_text().split()
         os.kill(int(children[0]), signal.SIGKILL)
     vagga.wait(timeout=60)
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
     assert str(project.root) not in Path("/proc/mounts").read_text()
     for stream in (vagga.stdin, vagga.stdout):
         with contextlib.suppress(BrokenPipeError):

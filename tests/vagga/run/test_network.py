@@ -14,7 +14,8 @@ import pytest
 
 from manor.vagga.errors import PreparationError
 from manor.vagga.run.network import Network, NetworkUsageError, connections
-from tests.vagga.projects import ProjectFolder, make_tiny, processes_in, wait_for
+from tests.vagga.projects import ProjectFolder, make_tiny, processes_in
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -156,10 +157,10 @@ def test_an_ordinary_user_cuts_and_mends_a_network(users_project: ProjectFolder,
 
     def reach(wanted: dict[str, str]) -> None:
         """Each comes to see just these; the file is younger than the question."""
-        wait_for(lambda: all((project.root / f"seen.{name}").read_text() == seen for name, seen in wanted.items()))
+        wait_until(lambda: all((project.root / f"seen.{name}").read_text() == seen for name, seen in wanted.items()))
 
     with project.start("net", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
-        wait_for(lambda: all((project.root / f"seen.{name}").exists() for name in ("one", "two", "three")))
+        wait_until(lambda: all((project.root / f"seen.{name}").exists() for name in ("one", "two", "three")))
         everybody = dict.fromkeys(("one", "two", "three"), "one two three")
         reach(everybody)
         with project.in_network(lambda: socket.create_connection(("127.0.0.1", 8000), timeout=60)) as connection:
@@ -169,7 +170,7 @@ def test_an_ordinary_user_cuts_and_mends_a_network(users_project: ProjectFolder,
             def ask(text: str) -> str:
                 (project.root / "answer").unlink(missing_ok=True)
                 words.write(f"{text}\n")
-                wait_for((project.root / "answer").exists)
+                wait_until((project.root / "answer").exists)
                 return (project.root / "answer").read_text()
 
             assert ask("isolate two") == "status 0\n"
@@ -183,7 +184,7 @@ def test_an_ordinary_user_cuts_and_mends_a_network(users_project: ProjectFolder,
             reach(everybody)
             process.kill()
             process.wait()
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
 
 
 @pytest.mark.system

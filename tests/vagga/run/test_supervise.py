@@ -8,7 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.vagga.projects import ProjectFolder, processes_in, wait_for
+from tests.vagga.projects import ProjectFolder, processes_in
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -61,10 +62,10 @@ def test_a_signal_ends_all(tiny: Tiny, number: int, status: int) -> None:
     project = tiny(rest=group(one="echo up; sleep 1000", two=STUBBORN))
     with project.start("all", stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process:
         assert process.stdout is not None and process.stdout.readline() == b"up\n"
-        wait_for((project.root / "stubborn").exists)
+        wait_until((project.root / "stubborn").exists)
         process.send_signal(number)
         assert process.wait(timeout=60) == status
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
 
 
 @pytest.mark.slow
@@ -156,7 +157,7 @@ def test_a_volume_whose_initial_command_was_killed_is_not_used(tiny: Tiny) -> No
         """
     )
     with project.start("use", stderr=subprocess.DEVNULL) as first:
-        wait_for((project.root / "began").exists)
+        wait_until((project.root / "began").exists)
         first.kill()
     for command in ("use", "fill"):
         result = project.run("--no-prerequisites", command)

@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.vagga.projects import VAGGA, ProjectFolder, wait_for
+from tests.vagga.projects import VAGGA, ProjectFolder
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -104,9 +105,9 @@ def test_an_interactive_shell_has_its_terminal_and_jobs(shell: Typist) -> None:
     shell.resize(33, 99)
     shell.type(b"until [ \"$(stty size)\" = '33 99' ]; do :; done; echo resi''zed\n")
     shell.wait_for(b"resized")
-    wait_for(lambda: not shell.mode_is_as_before())  # a shell that waits for a line edits it itself
+    wait_until(lambda: not shell.mode_is_as_before())  # a shell that waits for a line edits it itself
     shell.process.send_signal(signal.SIGTSTP)
-    wait_for(lambda: state(shell.process.pid) == "T")
+    wait_until(lambda: state(shell.process.pid) == "T")
     assert shell.mode_is_as_before()
     shell.process.send_signal(signal.SIGCONT)
     shell.wait_for(b"ready> ")
@@ -122,7 +123,7 @@ def test_the_terminal_is_given_back_when_vagga_is_ended(shell: Typist) -> None:
     shell.process.send_signal(signal.SIGTERM)  # an interactive shell ignores it
     shell.type(b"echo still h''ere\n")
     shell.wait_for(b"still here")
-    wait_for(lambda: not is_pending(shell.process.pid, signal.SIGTERM))  # two at once would be one
+    wait_until(lambda: not is_pending(shell.process.pid, signal.SIGTERM))  # two at once would be one
     shell.process.send_signal(signal.SIGTERM)
     assert shell.process.wait(timeout=WITHIN_S) == 137
     assert shell.mode_is_as_before()
@@ -151,11 +152,11 @@ def test_a_stopped_job_stands_still_and_goes_on(tiny: Tiny) -> None:
         output = vagga.stdout
         assert output is not None and output.readline() == b"0\n"
         vagga.send_signal(signal.SIGTSTP)
-        wait_for(lambda: state(vagga.pid) == "T")
+        wait_until(lambda: state(vagga.pid) == "T")
         os.set_blocking(output.fileno(), False)
-        wait_for(lambda: not read_all(output.fileno()) and not select.select([output], [], [], 0.3)[0])
+        wait_until(lambda: not read_all(output.fileno()) and not select.select([output], [], [], 0.3)[0])
         vagga.send_signal(signal.SIGCONT)
-        wait_for(lambda: bool(read_all(output.fileno())))
+        wait_until(lambda: bool(read_all(output.fileno())))
         vagga.send_signal(signal.SIGTERM)
         assert vagga.wait(timeout=WITHIN_S) == 143
 
@@ -198,7 +199,7 @@ def test_of_several_builds_each_has_one_line(tiny: Tiny) -> None:
 def test_an_interrupted_build_says_so_and_leaves_nothing(tiny: Tiny, number: int, status: int) -> None:
     project = tiny(steps="- !Sh 'echo on; touch /work/reached; sleep 1000'")
     with project.start("_build", "tiny", stderr=subprocess.PIPE) as vagga:
-        wait_for((project.root / "reached").exists)
+        wait_until((project.root / "reached").exists)
         vagga.send_signal(number)
         assert vagga.wait(timeout=WITHIN_S) == status
         assert vagga.stderr is not None

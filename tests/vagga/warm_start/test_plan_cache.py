@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from manor.vagga.warm_start.plan_cache import ALWAYS
-from tests.vagga.projects import VAGGA, ProjectFolder, processes_in, wait_for
+from tests.vagga.projects import VAGGA, ProjectFolder, processes_in
+from tests.waiting import wait_until
 
 Tiny = Callable[..., ProjectFolder]
 
@@ -190,7 +191,7 @@ def test_starts_killed_at_any_moment_leave_no_process(tiny: Tiny) -> None:
     project.out("show")
     time.sleep(2.1)
     with project.start("stay") as first:  # keeps its plan
-        wait_for(lambda: bool(sleepers(project)))
+        wait_until(lambda: bool(sleepers(project)))
         first.terminate()
     generator = random.Random(93)
     killed_twice = set()
@@ -208,9 +209,9 @@ def test_starts_killed_at_any_moment_leave_no_process(tiny: Tiny) -> None:
         elif process.returncode is None:  # it was bubblewrap: vagga ends by itself, or went on where it came too early
             process.terminate()
         process.wait(timeout=60)
-    wait_for(lambda: not processes_in(project.root))
+    wait_until(lambda: not processes_in(project.root))
     # Before it has mounted anything, bubblewrap's child waits for its parent. If that dies, only vagga can end it.
-    wait_for(lambda: set(groups_working_in(project.root).values()) <= killed_twice)
+    wait_until(lambda: set(groups_working_in(project.root).values()) <= killed_twice)
     for pid in groups_working_in(project.root):
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
@@ -253,7 +254,7 @@ def test_what_is_mounted_outside_comes_and_goes_inside(tiny: Tiny, stack: contex
     stack.callback(subprocess.run, ["umount", "--lazy", str(project.root)], check=True)
     with project.start("look", stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None and process.stdout is not None
-        wait_for(lambda: len(processes_in(project.root)) > 1)
+        wait_until(lambda: len(processes_in(project.root)) > 1)
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", place], check=True)
         try:
             (place / "seen").touch()

@@ -6,7 +6,8 @@ from manor.kernel.files import write_whole
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from manor.verwalter.render.logs import DeploymentLogs
-from tests.verwalter.cluster import running_cluster, until
+from tests.verwalter.cluster import running_cluster
+from tests.waiting import wait_until
 
 
 @pytest.mark.system
@@ -32,7 +33,7 @@ def test_a_limited_token_reads_only_its_own_logs(tmp_path):
                 bearer = f"Bearer {tokens[token][0]}"
                 return cluster.ask(through, f"logs/{path}?node=beta&{query}", Authorization=bearer)
 
-            until(lambda: get("site", "output/site")[0] == 200, "a schedule")
+            wait_until(lambda: get("site", "output/site")[0] == 200, "a schedule")
             assert get("released", "output/site")[0] == 200
             status, refusal = get("shop", "output/site", "only_roles=*")
             assert status == 403 and "limited to shop*" in refusal["error"]

@@ -16,7 +16,8 @@ from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.overview import Project, list_projects
 from manor.provision.clusters import Cluster, ClusterFile
 from tests.compose.test_compiler import Compiled
-from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
+from tests.verwalter.cluster import ALONE, SITE, running_cluster
+from tests.waiting import wait_until
 
 COMPOSE = """
 services:
@@ -99,13 +100,13 @@ def test_the_api_agrees_with_the_commands(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
         cluster.write("alpha", "runtime/shop/v1.yaml", json.dumps(release))
         cluster.write("alpha", "scheduler/v1/roles.yaml", f"{SITE}{shop}\n")
-        until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": {"endpoints": [], "replacing": {}}})
+        wait_until(lambda: cluster.ask("alpha", "projects")[1] == {"shop": {"endpoints": [], "replacing": {}}})
         stop = {"role": "shop", "action": "scale", "daemon": "cache", "count": 0}
-        until(lambda: cluster.ask("alpha", "action", stop)[0] == 200)
+        wait_until(lambda: cluster.ask("alpha", "action", stop)[0] == 200)
 
         fetch = partial(agent.get, "/v1/projects/shop", Project)
         states = {"cache": "stopped", "gpu": "unplaced", "web": "running"}
-        until(lambda: {service.service: service.state for service in fetch().services} == states)
+        wait_until(lambda: {service.service: service.state for service in fetch().services} == states)
         sent = cluster.ask("alpha", "projects/shop")[1]
         assert json.loads(msgspec.json.encode(fetch())) == sent
         assert (sent["services"], sent["releases"]) == (manor("ps"), manor("releases"))

@@ -14,8 +14,9 @@ from manor.trust.keys import generate_key
 from manor.trust.tokens import Identity, make_token
 from manor.verwalter.redaction import HIDDEN, Redaction
 from manor.verwalter.scheduler.explain import difference
-from tests.verwalter.cluster import SETTINGS, running_cluster, until
+from tests.verwalter.cluster import SETTINGS, running_cluster
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
+from tests.waiting import wait_until
 
 HEADER, HASH, ARGUMENT, VARIABLE, BACKUP = "s3header", "{SHA}s3hash" + "a" * 21 + "=", "s3arg", "s3var", "s3backup"
 OF_ROUTES = {HEADER, HASH}
@@ -108,12 +109,12 @@ def test_every_route_of_a_leader_and_a_follower(tmp_path):
             client = Client(f"{cluster.address[node]}:{cluster.port}", made[token][0])
             return client.ask("GET", path, headers=headers)
 
-        until(lambda: all(cluster.ask(node, "health")[0] == 200 for node in cluster.names))
-        until(lambda: all(get("viewer", node, "/v1/schedule").status == 200 for node in cluster.names))
+        wait_until(lambda: all(cluster.ask(node, "health")[0] == 200 for node in cluster.names))
+        wait_until(lambda: all(get("viewer", node, "/v1/schedule").status == 200 for node in cluster.names))
         first = json.loads(get("viewer", "alpha", "/v1/schedule").body)["hash"]
         for node in cluster.names:
             cluster.write(node, "runtime/shop/v2.yaml", json.dumps(RELEASE))
-        until(lambda: all(HEADER.encode() in get("deployer", node, "/v1/schedule").body for node in cluster.names))
+        wait_until(lambda: all(HEADER.encode() in get("deployer", node, "/v1/schedule").body for node in cluster.names))
         described = json.loads(get("viewer", "alpha", "/v1/openapi").body)["paths"]
         paths = [path for path, methods in described.items() if "get" in methods]
         paths = [re.sub("{.*?}", "shop", path.replace("{id}", "last")) for path in paths]

@@ -8,7 +8,8 @@ import pytest
 from manor.client import connection, wait
 from manor.http.client import Client, Refused
 from manor.verwalter.api.schedule_changes import ScheduleChanges
-from tests.verwalter.cluster import ALONE, running_cluster, until
+from tests.verwalter.cluster import ALONE, running_cluster
+from tests.waiting import wait_until
 
 
 def wait_for_checks(agent, count):
@@ -50,7 +51,7 @@ def test_a_client_waits_in_the_daemon(tmp_path, monkeypatch):
             found = cluster.ask("alpha", f"next-schedule?hash={before}")[1]["hash"]
             return before != found == cluster.ask("alpha", "status")[1]["schedule_id"]
 
-        until(names_the_current_one)
+        wait_until(names_the_current_one)
         wait_for_checks(Client(f"{cluster.address['alpha']}:{cluster.port}"), 2)
         assert [cluster.ask("alpha", f"next-schedule?timeout={bad}")[0] for bad in ("x", "-1", "10001")] == [400] * 3
 

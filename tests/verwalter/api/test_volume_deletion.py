@@ -11,7 +11,8 @@ from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 from manor.trust.keys import generate_key
 from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
 from manor.verwalter.api.volume_deletion import VolumeDeletion
-from tests.verwalter.cluster import Cluster, until, with_sandbox
+from tests.verwalter.cluster import Cluster, with_sandbox
+from tests.waiting import wait_until
 
 TOKENS = {
     "own": ("deployer", ("si*", DELETE_VOLUMES)),
@@ -49,8 +50,8 @@ def test_a_volume_is_deleted_through_another_node(tmp_path):
 
     try:
         cluster.start()
-        until(lambda: (act("admin", "pin_volume")[1] or {}).get("ok"), "a pin that both nodes have stored")
-        until(lambda: delete("own", "&check=1") == 200)
+        wait_until(lambda: (act("admin", "pin_volume")[1] or {}).get("ok"), "a pin that both nodes have stored")
+        wait_until(lambda: delete("own", "&check=1") == 200)
         assert delete("own") == 409
         for token, right in (("other", "--project site"), ("plain", "--delete-volumes"), ("operator", "deployer")):
             status, refusal = act(token, "forget_volume")
@@ -63,7 +64,7 @@ def test_a_volume_is_deleted_through_another_node(tmp_path):
         assert {delete(token) for token in tokens.keys() - {"own"}} == {403}
         assert {delete("own", volume=key) for key in ("site", "site/..", "site/.labels", "site/a/../kept", 1)} == {400}
         assert (volumes / "data/rows").exists()
-        until(lambda: delete("own") == 200)
+        wait_until(lambda: delete("own") == 200)
         assert list(volumes.rglob("rows")) == [volumes / "kept/rows"]
     finally:
         cluster.close()

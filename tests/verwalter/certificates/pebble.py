@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from manor.http.client import Client
 from manor.verwalter.certificates.pem import generate_key
 from tests.ports import free_port
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 
 def self_signed(*names, days=90):
@@ -83,4 +83,4 @@ def _wait_for(port):
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", port)) == 0
 
-    until(listens, f"port {port}")
+    wait_until(listens, f"port {port}")

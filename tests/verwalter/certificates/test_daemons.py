@@ -10,8 +10,9 @@ from manor.cli.access import certificate
 from manor.http.client import Client
 from manor.trust.keys import generate_key
 from tests.verwalter.certificates.pebble import Pebble, self_signed
-from tests.verwalter.cluster import SITE, Cluster, running_cluster, until, with_sandbox
+from tests.verwalter.cluster import SITE, Cluster, running_cluster, with_sandbox
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -41,15 +42,15 @@ def test_an_own_certificate_reaches_all_nodes_and_no_log(tmp_path, monkeypatch, 
         )
         assert run("add", tmp_path / "old.pem") == 1
         assert "old.pem: the certificate has expired" in capsys.readouterr().err
-        until(lambda: run("add", tmp_path / "chain.pem", tmp_path / "key.pem") == 0)
+        wait_until(lambda: run("add", tmp_path / "chain.pem", tmp_path / "key.pem") == 0)
         assert capsys.readouterr().out.splitlines()[1].split()[:3] == ["shop.test", "-", "own"]
         everywhere = ["alpha/var/certificates.json", "beta/var/certificates.json"]
         assert holders() == everywhere
         cluster.kill(follower)
         (tmp_path / follower / "var/certificates.json").unlink()
         cluster.start(follower)
-        until(lambda: holders() == everywhere, "a node that lost its disk gets it again")
-        until(lambda: run("remove", "shop.test") == 0 or not holders())
+        wait_until(lambda: holders() == everywhere, "a node that lost its disk gets it again")
+        wait_until(lambda: run("remove", "shop.test") == 0 or not holders())
         assert holders() == []
 
 
@@ -80,25 +81,25 @@ def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp
                 file.write("candidate: false\n" if name == "beta" else "")
         cluster.start()
         plan = ingress.directory / "plan.json"
-        until(plan.exists, "a plan", 180)
+        wait_until(plan.exists, "a plan", 180)
         ingress.spawn(sys.executable, "-m", "manor.verwalter.ingress.runner", ingress.directory, ingress.directory)
 
         def reported():
             problems = cluster.ask("alpha", "problems")[1]["problems"]
             return " ".join(one["message"] for one in problems if one["kind"] == "certificate_failed")
 
-        until(lambda: f"HTTP: {pebble.url}" in reported(), "the unreachable CA is reported", 180)
-        until(lambda: ingress.request("localhost") == (200, "hello"))
+        wait_until(lambda: f"HTTP: {pebble.url}" in reported(), "the unreachable CA is reported", 180)
+        wait_until(lambda: ingress.request("localhost") == (200, "hello"))
         pebble.start()
         root = pebble.root()
         browser = ssl.create_default_context(cadata=root)
-        until(lambda: ingress.request("localhost", tls=browser) == (200, "hello"), "HTTPS", 400)
-        until(lambda: ingress.request("localhost") == (308, "https://localhost/"))
+        wait_until(lambda: ingress.request("localhost", tls=browser) == (200, "hello"), "HTTPS", 400)
+        wait_until(lambda: ingress.request("localhost") == (308, "https://localhost/"))
         assert (reported(), pebble.issued()) == ("", 1)
 
         before = plan.read_text()
-        until(lambda: cluster.ask("beta", "certificates/renew", {"domain": "localhost"})[0] == 200)
-        until(lambda: plan.read_text() != before, "a renewal, although HTTP is now redirected", 180)
+        wait_until(lambda: cluster.ask("beta", "certificates/renew", {"domain": "localhost"})[0] == 200)
+        wait_until(lambda: plan.read_text() != before, "a renewal, although HTTP is now redirected", 180)
 
         # Without any wait: the command returns only once nginx has the certificate.
         chain, key = self_signed("localhost")

@@ -18,7 +18,7 @@ from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.certificates.state import State
 from manor.verwalter.settings import Acme
 from tests.verwalter.certificates.pebble import Pebble
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
 DAY = 24 * policy.HOUR
@@ -222,7 +222,7 @@ def test_the_service_orders_by_itself_and_one_bad_domain_holds_up_no_other(world
 
     async def run():
         task = asyncio.create_task(world.nodes["a"].run())
-        await asyncio.to_thread(until, lambda: world.nodes["c"].pem_for("shop.test"), "a certificate", 300)
+        await asyncio.to_thread(wait_until, lambda: world.nodes["c"].pem_for("shop.test"), "a certificate", 300)
         task.cancel()
 
     asyncio.run(run())

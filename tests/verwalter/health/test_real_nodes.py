@@ -18,7 +18,8 @@ from manor.trust.keys import generate_key
 from manor.verwalter import ctl
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import BIN, shell
-from tests.verwalter.cluster import ALONE, SITE, running_cluster, until
+from tests.verwalter.cluster import ALONE, SITE, running_cluster
+from tests.waiting import wait_until
 from tests.web.real_agents import one_machine
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
@@ -49,7 +50,7 @@ def expect(agent, *kinds, saying="", among_others=False):
         found = {one.kind for one in seen}
         return (found >= set(kinds) if among_others else found == set(kinds)) and (not kinds or first())
 
-    until(matches, (kinds, saying, seen), 120)
+    wait_until(matches, (kinds, saying, seen), 120)
     return first()
 
 
@@ -74,7 +75,7 @@ def test_mistakes_in_the_configuration(tmp_path):
             path.unlink() if before is None else cluster.write("alpha", file, before)
             expect(agent)
         cluster.write("alpha", ROLES, SITE + "  undeployed: {}\n")
-        until(lambda: "undeployed" in agent.get("/v1/roles"))
+        wait_until(lambda: "undeployed" in agent.get("/v1/roles"))
         expect(agent)
 
 
@@ -99,9 +100,9 @@ def test_all_consumers_show_the_same_problem(tmp_path, monkeypatch, capsys):
             capsys.readouterr().out
         )
         assert next(check_problems(shop, [shop.remote("root@shop")])).text.startswith(message)
-        until(lambda: series() == [{"kind": "unplaceable", "role": "site", "node": "", "severity": "warning"}])
+        wait_until(lambda: series() == [{"kind": "unplaceable", "role": "site", "node": "", "severity": "warning"}])
         cluster.write("alpha", ROLES, SITE)
-        until(lambda: series() == [] and status.main(["--cluster", "root@shop"]) == 0)
+        wait_until(lambda: series() == [] and status.main(["--cluster", "root@shop"]) == 0)
 
 
 @pytest.mark.slow
@@ -112,7 +113,7 @@ def test_a_real_cantal_has_the_usage(tmp_path):
             usage = fetch_usage(Client(verwalter), QUERIES)
             return usage.error is None and all(usage.readings[name] for name in ("cpu", "memory", "clock")) and usage
 
-        readings = until(complete).readings
+        readings = wait_until(complete).readings
         assert 0 < readings["memory"][0].value < 1
         assert readings["cpu"][0].value < 0.9, "load that began seconds ago is not sustained"
         for disk in readings["disk"]:
@@ -129,19 +130,19 @@ def test_nodes_fail_and_return_and_history_outlives_its_leader(tmp_path):
     with running_cluster(tmp_path, "alpha", "beta", "gamma", settings=settings + "node-dead: 5s\n") as cluster:
         expect(client(cluster))
         scale = {"role": "site", "action": "scale", "daemon": "web", "count": 4}
-        until(lambda: cluster.ask("alpha", "action", scale)[0] == 200)
+        wait_until(lambda: cluster.ask("alpha", "action", scale)[0] == 200)
 
         def scaling(name):
             found = client(cluster, name).get("/v1/decisions?role=site&text=SCALED", Decisions)
             return found.decisions[0] if found.decisions else None
 
-        decision = until(lambda: (found := scaling("alpha")) and found.has_details and found)
+        decision = wait_until(lambda: (found := scaling("alpha")) and found.has_details and found)
         old = decision.leader
         one, other = sorted(set(cluster.names) - {old})
         agent = client(cluster, one)
         cluster.wait_stable()
         cluster.kill(old)
-        until(lambda: expect(agent, "node_unmanaged").node == old)
+        wait_until(lambda: expect(agent, "node_unmanaged").node == old)
         cluster.states(one, {old: "suspect"})
         cluster.states(other, {old: "suspect"})
         assert expect(agent, "node_silent").node == old
@@ -153,8 +154,8 @@ def test_nodes_fail_and_return_and_history_outlives_its_leader(tmp_path):
         cluster.states(other, {})
         cluster.start(old)
         expect(agent)
-        until(lambda: scaling(one) == decision)
-        until(lambda: (cluster.ask(one, f"history/{decision.id}")[1] or {}).get("id") == decision.id)
+        wait_until(lambda: scaling(one) == decision)
+        wait_until(lambda: (cluster.ask(one, f"history/{decision.id}")[1] or {}).get("id") == decision.id)
 
         cluster.kill(old)
         cluster.kill(other)
@@ -175,7 +176,7 @@ def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa
     )
     machine.processes({})
     machine.start()
-    until(machine.status)
+    wait_until(machine.status)
     with running_cluster(tmp_path, "alpha", settings=f"{ALONE}lithos: {{master: {machine.config}}}\n") as cluster:
         agent = client(cluster)
         for file, text in {
@@ -190,7 +191,7 @@ def test_containers_crash_and_jobs_fail(tmp_path, machine, monkeypatch):  # noqa
             cluster.write("alpha", file, text)
         loop = expect(agent, "crash_loop", "not_ready", among_others=True)
         assert (loop.role, loop.instances) == ("shop", {"alpha": ["shop/web-a.0"]})
-        until(lambda: "web" in agent.get("/v1/roles")["shop"]["crash_loops"])
+        wait_until(lambda: "web" in agent.get("/v1/roles")["shop"]["crash_loops"])
         expect(OldNode(agent.url), "crash_loop", among_others=True)
         run = {"role": "shop", "action": "run", "command": "job"}
         assert agent.send_action(run)["ok"]

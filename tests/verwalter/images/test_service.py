@@ -14,7 +14,8 @@ from manor.delivery.receiver import Place, Receiver
 from manor.kernel import mounts
 from manor.trust.keys import generate_key
 from tests.delivery.test_receiver import Node
-from tests.verwalter.cluster import ALONE, SITE, Cluster, until
+from tests.verwalter.cluster import ALONE, SITE, Cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -53,24 +54,24 @@ def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path
         a_day_passes()
         cluster.start()
         cluster.wait_stable()
-        until(lambda: cleaned.stat().st_mtime > 0, "the daily cleaning")
+        wait_until(lambda: cleaned.stat().st_mtime > 0, "the daily cleaning")
         program = f"{Path(sys.executable).parent}/lithos_clean"
         clean = [program, "-C", f"{tmp_path}/lithos/master.yaml", "--delete-unused"]
         assert subprocess.run(clean, stderr=subprocess.DEVNULL).returncode == 1, "nobody knows what is used"
         assert sorted(os.listdir(images)) == ["site.0", "site.1"]
         release = "daemons: {web: {image: site.1, config: /config/web.yaml}}\n"
         cluster.write("alpha", "runtime/site/v1.yaml", release)
-        until(lambda: cluster.ask("alpha", "schedule")[1]["data"]["images"], "a schedule that names images")
+        wait_until(lambda: cluster.ask("alpha", "schedule")[1]["data"]["images"], "a schedule that names images")
         a_day_passes()
         cluster.write("alpha", "runtime/site/v2.yaml", release)  # each new schedule is a reason to look
-        until(lambda: not (images / "site.0").exists(), "the image that nobody uses to go")
-        until(lambda: cleaned.stat().st_mtime > 0, "the end of the cleaning")
+        wait_until(lambda: not (images / "site.0").exists(), "the image that nobody uses to go")
+        wait_until(lambda: cleaned.stat().st_mtime > 0, "the end of the cleaning")
         assert os.listdir(images) == ["site.1"]
         (tmp_path / "lithos/processes/site.yaml").unlink()  # as on a node that never ran the role
         assert cluster.ask("alpha", "action", {"role": "site", "action": "remove"})[1]["ok"]
-        until(lambda: (cleaned.parent / "site.txt").read_text() == "", "the list of the removed role to be empty")
+        wait_until(lambda: (cleaned.parent / "site.txt").read_text() == "", "the list of the removed role to be empty")
         a_day_passes()
-        until(lambda: not os.listdir(images), "the images of the last role to go")
+        wait_until(lambda: not os.listdir(images), "the images of the last role to go")
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])
@@ -109,7 +110,7 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
         deliver(f"app.{number}", "base", f"code.{number}")
         text = f"daemons: {{web: {{image: app.{number}, config: /config/web.yaml}}}}\n"
         cluster.write("alpha", f"runtime/site/v{number}.yaml", text)
-        until(lambda: node.receiver.was_scheduled("site", f"code.{number}"), "a schedule with the release")
+        wait_until(lambda: node.receiver.was_scheduled("site", f"code.{number}"), "a schedule with the release")
 
     def stored():
         return {path.read_text() for path in (images / ".objects").iterdir()}
@@ -132,7 +133,7 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
             fill(images)
         for number in range({"room in the report": 500, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 0)):
             (images / f"{'.' * (lacking == 'inodes')}filler{number}").mkdir()
-        until(lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection")
+        wait_until(lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection")
         assert not {"app.3", "code.3"} & {*os.listdir(images), *stored()}
         assert {"base", "app.4", "code.4", "app.8", "code.8", "unreleased"} <= stored() & set(os.listdir(images))
         assert (images / "site.0").exists(), "it has just been copied there by hand"
@@ -150,7 +151,7 @@ def test_a_node_that_cannot_share_its_images_does_all_else(tmp_path: Path, monke
     monkeypatch.setenv("PATH", "/nonexistent")
     try:
         cluster.start()
-        until(lambda: "not shared" in cluster.status("alpha").get("errors", {}).get("delivery", ""), "the error")
+        wait_until(lambda: "not shared" in cluster.status("alpha").get("errors", {}).get("delivery", ""), "the error")
         cluster.wait_stable()
     finally:
         cluster.close()

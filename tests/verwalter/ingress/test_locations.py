@@ -18,8 +18,9 @@ from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.runner import Nginx
 from manor.verwalter.ingress.stored_plan import decode_plan, encode_plan
 from manor.verwalter.scheduler.services import service_map
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 APPLICATION = """
 import http.server

@@ -20,8 +20,9 @@ from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import options_digest, page_checksum, routes_digest
 from manor.verwalter.ingress import nginx
 from manor.verwalter.ingress.runner import Nginx
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 

@@ -11,8 +11,9 @@ import pytest
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import IngressStatus, balancing_digest, has_applied, options_digest, routes_digest
 from manor.verwalter.scheduler.instance_ips import POSITIONS_MAX, assign_positions
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 SERVICE_IP = "127.0.0.2"
 INSTANCE_IPS = [f"127.0.1.{position + 1}" for position in range(8)]

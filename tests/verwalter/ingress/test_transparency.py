@@ -16,10 +16,11 @@ from manor.lithos.process_config import OutputReader
 from manor.model.ingress.proxies import parse_proxies
 from manor.model.ingress.routes import declared_routes
 from manor.verwalter.ingress.runner import NGINX
-from tests.lithos.machine import PATIENCE_S, wait_until
+from tests.lithos.machine import PATIENCE_S
 from tests.verwalter.certificates.pebble import Pebble
 from tests.verwalter.certificates.test_orders import DAY, make_world
 from tests.verwalter.ingress.nginx import Ingress
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

@@ -23,9 +23,9 @@ from manor.verwalter.render.templates import ScheduleLookups, Templates
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
 from manor.volumes.pin import read_pins
-from tests.lithos.machine import wait_until
 from tests.verwalter.scheduler.simulated_cluster import after
 from tests.verwalter.scheduler.test_new_volumes import Cluster, service
+from tests.waiting import wait_until
 
 RUNNING = {"template": "lithos", "daemons": {"db": {"instances": 1}}}
 STOPPED = {"template": "lithos", "daemons": {}}

@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.verwalter.cluster import ALONE, SITE, Cluster, running_cluster, until
+from tests.verwalter.cluster import ALONE, SITE, Cluster, running_cluster
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -39,9 +40,9 @@ class Told:
         before = self.deployments(wait)
         self._number += 1
         self.cluster.write("alpha", "runtime/made/v1.yaml", json.dumps({**data, "number": self._number}))
-        until(lambda: self.in_force().get("number") == self._number, "the schedule")
+        wait_until(lambda: self.in_force().get("number") == self._number, "the schedule")
         if wait:
-            until(lambda: len(self.deployments(wait)) > len(before), f"a deployment of {wait}")
+            wait_until(lambda: len(self.deployments(wait)) > len(before), f"a deployment of {wait}")
 
     def roles(self, wait: str = "", **roles: dict[str, Any]) -> None:
         self.schedule(wait, nodes={"alpha": {"roles": roles}}, roles={name: {} for name in roles})
@@ -75,7 +76,7 @@ def told(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Told]:
 def test_only_what_changes_a_text_runs_commands(told: Told) -> None:
     told.template("app/v1", f"!Sh 'echo ran >> {told.directory}/ran'")
     told.roles("app", app={"template": "app/v1", "text": "one"})
-    until(lambda: told.lines("ran") == ["ran"])
+    wait_until(lambda: told.lines("ran") == ["ran"])
     told.schedule(
         nodes={"alpha": {"roles": {"app": {"template": "app/v1", "text": "one"}}}}, roles={"app": {}}, state=7
     )
@@ -87,9 +88,9 @@ def test_only_what_changes_a_text_runs_commands(told: Told) -> None:
     assert len(told.deployments("app")) == 2, "nor is another node's part"
     assert told.lines("ran") == ["ran"]
     told.roles("app", app={"template": "app/v1", "text": "two"})
-    until(lambda: told.lines("ran") == ["ran"] * 2)
+    wait_until(lambda: told.lines("ran") == ["ran"] * 2)
     assert told.cluster.ask("alpha", "render", {"roles": ["app"]})[0] == 200
-    until(lambda: told.lines("ran") == ["ran"] * 3)
+    wait_until(lambda: told.lines("ran") == ["ran"] * 3)
     assert told.cluster.ask("alpha", "render", {"roles": ["nope"]})[0] == 404
     assert told.cluster.ask("alpha", "render")[0] == 405
 
@@ -117,9 +118,9 @@ def test_a_retry_runs_the_condition_that_a_failure_skipped_and_no_other(told):
         (told.directory / "broken").touch()
         told.roles("app", app={"template": "app/v1", "text": text, "unread": unread})
         assert told.cluster.ask("alpha", "render", {"roles": ["app"]})[0] == 200
-        until(lambda: told.cluster.status("alpha")["failed_roles"] == ["app"])
+        wait_until(lambda: told.cluster.status("alpha")["failed_roles"] == ["app"])
         (told.directory / "broken").unlink()
-        until(lambda: told.cluster.status("alpha")["failed_roles"] == [])
+        wait_until(lambda: told.cluster.status("alpha")["failed_roles"] == [])
         assert told.lines("reloads") == ["one", "two"]
 
 
@@ -127,12 +128,12 @@ def test_a_condition_runs_once_per_change_while_a_later_command_fails(told):
     copy_and_reload(told, "true", after="cat config/file >> tries; test ! -e broken")
     (told.directory / "broken").touch()
     told.roles("app", app={"template": "app/v1", "text": "two"})
-    until(lambda: len(told.lines("tries")) >= 4, "two retries")
+    wait_until(lambda: len(told.lines("tries")) >= 4, "two retries")
     assert told.lines("reloads") == ["one", "two"]
     (told.directory / "broken").unlink()
     told.roles("app", app={"template": "app/v1", "text": "one"})
-    until(lambda: told.lines("tries")[-1] == "one", "the command after the condition")
-    until(lambda: told.lines("config/file") == ["one"] and told.cluster.status("alpha")["failed_roles"] == [])
+    wait_until(lambda: told.lines("tries")[-1] == "one", "the command after the condition")
+    wait_until(lambda: told.lines("config/file") == ["one"] and told.cluster.status("alpha")["failed_roles"] == [])
     assert told.lines("reloads") == ["one", "two", "one"]
 
 
@@ -145,14 +146,14 @@ def test_an_interrupted_render_is_repeated_even_if_the_schedule_has_changed_back
     copy_and_reload(told, HANG, render=not is_first)
     (told.directory / "hang").touch()
     told.roles(app={"template": "app/v1", "text": "two"})
-    (renderer,) = until(lambda: told.lines("renderer"))
+    (renderer,) = wait_until(lambda: told.lines("renderer"))
     told.roles(app={"template": "app/v1", "text": last})
     before = len(told.deployments("app"))
     told.cluster.kill("alpha")
     os.kill(int(renderer), signal.SIGKILL)  # as systemd does
     (told.directory / "hang").unlink()
     told.cluster.start()
-    until(lambda: len(told.deployments("app")) > before, "another deployment")
+    wait_until(lambda: len(told.deployments("app")) > before, "another deployment")
     assert (told.lines("config/file"), told.lines("reloads")) == ([last], reloads)
 
 
@@ -178,15 +179,17 @@ def test_a_hanging_and_a_failing_role_hold_up_no_other(told: Told) -> None:
             bad={"template": "bad/v1", "text": ""},
             good={"template": "good/v1", **text},
         )
-        until(lambda number=number: told.lines("good") == [str(number)])
-    until(lambda: told.lines("hang") == ["hang"])
-    until(lambda: told.cluster.status("alpha")["failed_roles"] == ["bad"])
+        wait_until(lambda number=number: told.lines("good") == [str(number)])
+    wait_until(lambda: told.lines("hang") == ["hang"])
+    wait_until(lambda: told.cluster.status("alpha")["failed_roles"] == ["bad"])
 
     def failed() -> str:
         return str(told.cluster.ask("alpha", "roles")[1]["bad"]["failed"].get("alpha", ""))
 
-    until(lambda: "exit status 3; " in failed() and "; no disk" in failed(), "the status and what the command said")
-    until(lambda: len(told.lines("bad")) >= 2, "another try")
+    wait_until(
+        lambda: "exit status 3; " in failed() and "; no disk" in failed(), "the status and what the command said"
+    )
+    wait_until(lambda: len(told.lines("bad")) >= 2, "another try")
     (told.directory / "go").touch()
 
 
@@ -198,7 +201,7 @@ def test_what_was_refused_is_tried_again_when_the_limits_change(told: Told) -> N
     told.roles("app", app={"template": "app/v1", "text": ""})
     assert "`allow-commands`" in told.deployments("app")[-1]["error"]
     told.cluster.write("alpha", "sandbox/limits.yaml", "allow-commands: [sh]\n")
-    until(lambda: told.lines("ran") == ["ran"])
+    wait_until(lambda: told.lines("ran") == ["ran"])
 
 
 def test_roles_that_leave_are_taken_away_or_told(told: Told) -> None:
@@ -210,10 +213,10 @@ def test_roles_that_leave_are_taken_away_or_told(told: Told) -> None:
     )  # fmt: skip
     told.cluster.write("alpha", "templates/web/v1/t.j2", "{{ removed | default(false) }} {{ text }}")
     told.roles("web", web={"template": "web/v1", "text": "last"}, app={"template": "app/v1", "text": ""})
-    until(lambda: told.deployments("app"))
+    wait_until(lambda: told.deployments("app"))
     told.schedule(nodes={"alpha": {"roles": {}}})
-    until(lambda: told.lines("removed") == ["True last"])
-    until(lambda: told.cluster.status("alpha")["orphaned_roles"] == ["app"])
+    wait_until(lambda: told.lines("removed") == ["True last"])
+    wait_until(lambda: told.cluster.status("alpha")["orphaned_roles"] == ["app"])
     assert told.cluster.ask("alpha", "forget_role", {"role": "app"})[0] == 200
     assert told.cluster.status("alpha")["orphaned_roles"] == []
     assert told.cluster.ask("alpha", "forget_role", {"role": "app"})[0] == 404
@@ -238,10 +241,10 @@ def test_what_is_being_removed_is_not_forgotten_meanwhile(told: Told) -> None:
     told.cluster.write("alpha", "templates/web/v1/x.remove.yaml", f"commands:\n- {removal}\n")
     told.roles("web", web={"template": "web/v1", "text": ""})
     told.schedule(nodes={"alpha": {"roles": {}}})
-    until(lambda: (told.directory / "began").exists())
+    wait_until(lambda: (told.directory / "began").exists())
     assert told.cluster.ask("alpha", "forget_role", {"role": "web"})[0] == 404
     (told.directory / "go").touch()
-    until(lambda: told.cluster.ask("alpha", "roles")[1] == {})
+    wait_until(lambda: told.cluster.ask("alpha", "roles")[1] == {})
     assert told.cluster.processes["alpha"].poll() is None
 
 
@@ -267,17 +270,17 @@ def test_a_hostile_schedule_reaches_nothing(told: Told) -> None:
             ]
         },
     )
-    until(lambda: told.lines("node") == ["alpha"])
-    failed = until(lambda: len(one := told.cluster.status("alpha")["failed_roles"]) >= 2 and one)
+    wait_until(lambda: told.lines("node") == ["alpha"])
+    failed = wait_until(lambda: len(one := told.cluster.status("alpha")["failed_roles"]) >= 2 and one)
     assert {"../x", "up"} <= set(failed)
-    errors = until(lambda: told.cluster.status("alpha")["errors"].get("schedule_shape"))
+    errors = wait_until(lambda: told.cluster.status("alpha")["errors"].get("schedule_shape"))
     assert "`nodes.beta`: a whole number; expected an object" in errors
     assert "`jobs.alpha[2].deadline`: a string; expected a whole number" in errors
     assert "`nodes.alpha.roles.none`" in errors
     assert not (told.directory / "bad").exists()
     assert not list(told.directory.glob("alpha/**/x"))
     assert not list(told.directory.glob("alpha/**/up*"))
-    until(lambda: told.lines("alpha/var/jobs.json") and '"failed"' in told.lines("alpha/var/jobs.json")[0])
+    wait_until(lambda: told.lines("alpha/var/jobs.json") and '"failed"' in told.lines("alpha/var/jobs.json")[0])
 
 
 def test_an_unreadable_template_fails_its_role_only(told: Told) -> None:
@@ -291,8 +294,10 @@ def test_an_unreadable_template_fails_its_role_only(told: Told) -> None:
     ):
         (directory / name).symlink_to(target)
         told.roles("app", app={"template": "app/v1", "text": told_of_it})
-        until(lambda: told.cluster.status("alpha")["failed_roles"] == ["app"])
-        until(lambda text=told_of_it: text in told.cluster.ask("alpha", "roles")[1]["app"]["failed"].get("alpha", ""))
+        wait_until(lambda: told.cluster.status("alpha")["failed_roles"] == ["app"])
+        wait_until(
+            lambda text=told_of_it: text in told.cluster.ask("alpha", "roles")[1]["app"]["failed"].get("alpha", "")
+        )
         (directory / name).unlink()
 
 
@@ -303,7 +308,7 @@ def test_what_is_wrong_in_machine_leaves_the_nodes_labels(told: Told) -> None:
         return told.cluster.ask("alpha", "nodes")[1]["alpha"]["report"]["machine"]
 
     told.cluster.write("alpha", "machine/labels.yaml", "disk: fast\n")
-    until(lambda: facts().get("labels") == {"disk": "fast"}, "the labels")
+    wait_until(lambda: facts().get("labels") == {"disk": "fast"}, "the labels")
     directory = told.directory / "alpha/etc/machine"
     for name, text, told_of_it in (
         ("labels.yaml", "disk: [fast\n", "labels.yaml:"),
@@ -311,12 +316,12 @@ def test_what_is_wrong_in_machine_leaves_the_nodes_labels(told: Told) -> None:
         (os.fsdecode(b"\xff.yaml"), "", "\\udcff.yaml: a name that is not plain text"),
     ):
         told.cluster.write("alpha", f"machine/{name}", text)
-        until(lambda text=told_of_it: text in told.cluster.status("alpha")["errors"].get("config", ""), told_of_it)
+        wait_until(lambda text=told_of_it: text in told.cluster.status("alpha")["errors"].get("config", ""), told_of_it)
         assert facts()["labels"] == {"disk": "fast"}
         (directory / name).unlink()
         told.cluster.write("alpha", "machine/labels.yaml", "disk: fast\n")
     (directory / "long.yaml").symlink_to("x" * 300)
-    until(lambda: "File name too long" in told.cluster.status("alpha")["errors"].get("config", ""))
+    wait_until(lambda: "File name too long" in told.cluster.status("alpha")["errors"].get("config", ""))
 
 
 @pytest.mark.slow
@@ -327,9 +332,9 @@ def test_a_dry_run_shows_once_and_changes_nothing(tmp_path: Path) -> None:
         def shown() -> list[dict[str, Any]]:
             return list(cluster.ask("alpha", "logs/deployments?role=site")[1])
 
-        before = until(shown, "a deployment")
+        before = wait_until(shown, "a deployment")
         cluster.write("alpha", "scheduler/v1/roles.yaml", SITE.replace("8080", "8081"))
-        found = until(lambda: len(one := shown()) > len(before) and one, "another one")
+        found = wait_until(lambda: len(one := shown()) > len(before) and one, "another one")
         assert {one["result"] for one in found} == {"dry-run"}
         assert len({one["schedule"] for one in found}) == len(found)
         assert not (tmp_path / "alpha/rendered.txt").exists()
@@ -360,8 +365,8 @@ def test_killed_at_any_moment_it_goes_on_where_it_was(told: Told) -> None:
             json.loads(file.read_text())
         told.cluster.start()
         told.cluster.wait_leader()
-        until(lambda number=number: told.lines("out") == [str(number)], f"deployment {number}")
-    until(lambda: told.cluster.status("alpha")["errors"] == {}, "nothing to be wrong")
+        wait_until(lambda number=number: told.lines("out") == [str(number)], f"deployment {number}")
+    wait_until(lambda: told.cluster.status("alpha")["errors"] == {}, "nothing to be wrong")
 
 
 def test_who_reads_a_clock_is_told(told: Told) -> None:
@@ -373,7 +378,7 @@ def test_who_reads_a_clock_is_told(told: Told) -> None:
     told.cluster.processes["alpha"].wait(60)
     told.cluster.start()
     told.cluster.wait_leader()
-    text = until(lambda: told.cluster.status("alpha")["errors"].get("scheduler_impure"))
+    text = wait_until(lambda: told.cluster.status("alpha")["errors"].get("scheduler_impure"))
     assert "`vars.at`" in text
 
 
@@ -384,7 +389,7 @@ def test_metrics_reach_the_scheduler_and_errors_too(told: Told) -> None:
     def newest() -> Any:
         return told.cluster.ask("alpha", "history/last")[1]["input"]
 
-    found = until(lambda: len((one := newest())["metrics"]) == 2 and one["metrics_errors"] and one)
+    found = wait_until(lambda: len((one := newest())["metrics"]) == 2 and one["metrics_errors"] and one)
     assert found["metrics"]["load"] == [{"labels": {}, "value": 7}]
     assert found["metrics"]["each"] == [{"labels": {"instance": "alpha"}, "value": 1.5}]
     assert list(found["metrics_errors"]) == ["bad"]
@@ -403,11 +408,11 @@ def test_a_lua_scheduler_and_one_without_end(tmp_path: Path) -> None:
         assert cluster.ask("alpha", "schedule")[1]["data"] == {}
         assert cluster.ask("alpha", "history/last")[1]["log"] == "Empty"
         cluster.write("alpha", "scheduler/v1/main.lua", "return {scheduler=function() while true do end end}")
-        until(lambda: "exceeded its limit" in cluster.status("alpha")["errors"].get("scheduler", ""))
+        wait_until(lambda: "exceeded its limit" in cluster.status("alpha")["errors"].get("scheduler", ""))
         assert cluster.ask("alpha", "schedule")[1]["data"] == {}, "the last good one stays"
         assert cluster.ask("alpha", "action?wait=0", {"role": "x"})[0] == 202
         cluster.write("alpha", "scheduler/v1/main.lua", "return {scheduler=function(s) return {}, '' end}")
-        until(lambda: cluster.ask("alpha", "actions")[1] == {}, "the action to be seen")
+        wait_until(lambda: cluster.ask("alpha", "actions")[1] == {}, "the action to be seen")
     finally:
         cluster.close()
 
@@ -418,7 +423,7 @@ def test_actions_wait_for_a_round_that_succeeds(tmp_path: Path) -> None:
         cluster.wait_leader()
         (tmp_path / "alpha/etc/scheduler/v1/roles.yaml").unlink()
         cluster.write("alpha", "scheduler/v1/main.py", "def scheduler(input):\n  raise ValueError('not today')\n")
-        until(lambda: "not today" in cluster.status("alpha")["errors"].get("scheduler", ""))
+        wait_until(lambda: "not today" in cluster.status("alpha")["errors"].get("scheduler", ""))
         daemon = http.client.HTTPConnection(cluster.address["alpha"], cluster.port, timeout=60)
         statuses = []
         for _ in range(1001):
@@ -431,4 +436,4 @@ def test_actions_wait_for_a_round_that_succeeds(tmp_path: Path) -> None:
         cluster.write(
             "alpha", "scheduler/v1/main.py", "def scheduler(input):\n  return {'vars': {'n': len(input['actions'])}}\n"
         )
-        until(lambda: cluster.ask("alpha", "actions")[1] == {})
+        wait_until(lambda: cluster.ask("alpha", "actions")[1] == {})

@@ -9,7 +9,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
@@ -21,6 +20,7 @@ from manor.verwalter.render import limits as limits_module
 from manor.verwalter.render.commands import Copy, Task
 from manor.verwalter.render.limits import Limits, is_below
 from manor.verwalter.render.renderer import main
+from tests.waiting import wait_until
 
 
 class Machine:
@@ -343,10 +343,8 @@ def test_told_to_end_it_takes_its_private_files_and_its_command_along(machine: M
     renderer = subprocess.Popen(
         [*words, variables], env={**os.environ, "TMPDIR": str(private)}, stdout=subprocess.DEVNULL
     )
-    pid, deadline = machine.templates / "pid", time.monotonic() + 60
-    while not pid.exists() or not pid.read_text().strip():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    pid = machine.templates / "pid"
+    wait_until(lambda: pid.read_text().strip())
     renderer.terminate()
     assert renderer.wait(60) != 0
     assert list(private.iterdir()) == []

@@ -14,7 +14,7 @@ from manor.lithos.network.routing import node_subnet, plan_routes
 from manor.model.network.service_map import ServiceMap
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.service_map import ServiceMapWriter
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 
 def test_lithos_reads_the_standby_file_until_the_disk_works_again(tmp_path):
@@ -25,7 +25,7 @@ def test_lithos_reads_the_standby_file_until_the_disk_works_again(tmp_path):
 
     async def publish(address, *, disk_fails):
         writer.want(SimpleNamespace(data={"network": {"version": 1, "nodes": {"a": {"address": address}}}}))
-        await asyncio.to_thread(until, lambda: ("disk" in errors) == disk_fails)
+        await asyncio.to_thread(wait_until, lambda: ("disk" in errors) == disk_fails)
         assert address in router._map_file().read_text()
 
     async def story():
@@ -51,7 +51,7 @@ def test_a_dead_node_gets_traffic_without_a_new_schedule_while_gossip_calls_it_a
         writing = asyncio.create_task(writer.run())
         writer.want(SimpleNamespace(data={"network": network}))
         for wanted in ([], [("10.0.0.2", 61234)], []):
-            await asyncio.to_thread(until, lambda wanted=wanted: endpoints() == [wanted])
+            await asyncio.to_thread(wait_until, lambda wanted=wanted: endpoints() == [wanted])
             alive.symmetric_difference_update({"b"})
         writing.cancel()
 
@@ -121,7 +121,7 @@ def test_routes_follow_the_nodes_own_view_also_after_a_restart_without_a_schedul
         for hosts, expected in steps:
             silent.clear()
             silent.update(hosts)
-            await asyncio.to_thread(until, lambda expected=expected: routed() == (expected, expected))
+            await asyncio.to_thread(wait_until, lambda expected=expected: routed() == (expected, expected))
         writing.cancel()
 
     def routed():

@@ -6,7 +6,6 @@ import asyncio
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -19,6 +18,7 @@ from manor.verwalter.scheduler.engines import Result, SchedulerFailed, Scheduler
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.settings import Scheduler
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, simulate, site
+from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
@@ -252,10 +252,7 @@ def test_the_process_ends_with_its_daemon(tmp_path: Path) -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True, timeout=60)
     worker = Path(f"/proc/{int(done.stdout)}")
-    deadline = time.monotonic() + 60
-    while worker.exists() and b"deciding.worker" in (worker / "cmdline").read_bytes():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: not worker.exists() or b"scheduler.worker" not in (worker / "cmdline").read_bytes())
 
 
 @pytest.mark.parametrize(

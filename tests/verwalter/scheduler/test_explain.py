@@ -24,8 +24,9 @@ from manor.verwalter.scheduler.history import History, Round
 from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import History as HistorySettings
 from manor.verwalter.settings import Scheduler
-from tests.verwalter.cluster import ALONE, running_cluster, until
+from tests.verwalter.cluster import ALONE, running_cluster
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, answer_to, simulate, site
+from tests.waiting import wait_until
 
 EVENTS = """
 - {at: 20s, version: {role: site, name: v2, like: v1}}
@@ -222,7 +223,7 @@ def test_the_command_shows_a_running_cluster(tmp_path: Path, capsys: pytest.Capt
             status, said = ctl(*words)
             assert (status, "Traceback" in said) == (0, False), (words, said)
             assert ctl("--json", *words)[0] == 0
-        until(lambda: ctl("shadow", "diff", "v2")[0] == 0, "a run of the shadow")
+        wait_until(lambda: ctl("shadow", "diff", "v2")[0] == 0, "a run of the shadow")
         assert "~ nodes.alpha.roles.site.daemons.web-a.instances: 3 -> 4" in ctl("shadow", "diff", "v2")[1]
         assert "3 -> 4" in ctl("plan", "--scheduler", str(other.parent))[1]
         assert ctl("plan") == (0, "no difference\n")
@@ -234,7 +235,7 @@ def test_the_command_shows_a_running_cluster(tmp_path: Path, capsys: pytest.Capt
         assert ctl("node", "alpha", "active")[0] == 0
         assert ctl("explain", "nope")[0] == 1
         assert ctl("rerender", "site")[0] == 0
-        until(lambda: "5/5" in ctl("roles")[1], "all five to serve")
+        wait_until(lambda: "5/5" in ctl("roles")[1], "all five to serve")
         cluster.write("alpha", "runtime/site/v0.yaml", "daemons: {web: {config: /config/web.yaml}}\n")
-        until(lambda: "version v0 cannot be used" in ctl("roles")[1], "a release without an image is seen")
+        wait_until(lambda: "version v0 cannot be used" in ctl("roles")[1], "a release without an image is seen")
         assert "missing required field `image`" in ctl("explain", "site")[1]

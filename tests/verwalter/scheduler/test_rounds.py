@@ -20,7 +20,7 @@ from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds, RoundTimes, _metrics_pause_s, active_directory
 from manor.verwalter.settings import History as HistorySettings
-from tests.verwalter.cluster import until
+from tests.waiting import wait_until
 
 
 class Scheduler:
@@ -161,7 +161,7 @@ def test_a_load_that_timed_out_is_retried(tmp_path, monkeypatch):
             await rounds.load()
         assert "exceeded its limit" in rounds.node.errors["scheduler_load"]
         retrying = asyncio.create_task(rounds.retry_loads())
-        await asyncio.to_thread(until, lambda: rounds.runner, "the scheduler is loaded")
+        await asyncio.to_thread(wait_until, lambda: rounds.runner, "the scheduler is loaded")
         retrying.cancel()
         await rounds.close()
 
@@ -204,10 +204,10 @@ def test_a_result_is_forgotten_while_the_scheduler_has_no_queries(tmp_path, monk
         rounds.begin(())
         rounds.leadership.queries = queries
         asking = asyncio.create_task(rounds.ask_metrics())
-        await asyncio.to_thread(until, lambda: "metrics" in rounds.node.errors)
+        await asyncio.to_thread(wait_until, lambda: "metrics" in rounds.node.errors)
         assert results() == {"site.health": [{"labels": {}, "value": 5.0}]}
         rounds.leadership.queries = {}
-        await asyncio.to_thread(until, lambda: "metrics" not in rounds.node.errors)
+        await asyncio.to_thread(wait_until, lambda: "metrics" not in rounds.node.errors)
         assert results() == {}
         asking.cancel()
 
