@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.cli.projects.password_check import check_passwords
+from manor.client.connection import Connection
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.deployment.assemble.databases import record_databases
@@ -71,7 +72,7 @@ def test_a_service_counts_as_a_database_once_a_node_has_seen_one(release):
 
 def test_a_database_that_is_not_running_is_a_hazard(release):
     changes = [Change(running(release("one")), Wanted(release=release("two")))]
-    session = Session(agent=None, display=None, cluster=object())
+    session = Session(Connection(None), display=None, cluster=object())
     [hazard] = check_passwords(session, changes, ChangeOptions())
     assert "`db` change, but its database keeps its passwords, and is not running" in hazard
     assert check_passwords(session, changes, ChangeOptions(allow_empty=["db"])) == []

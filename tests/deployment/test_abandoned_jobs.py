@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from manor.client.connection import Connection
 from manor.deployment.execute import follow
 from manor.deployment.execute.verifier import verify
 from manor.deployment.plan.goal import Goal
@@ -22,7 +23,7 @@ def test_only_a_running_job_of_the_abandoned_release_is_named(monkeypatch, slot,
     monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     lines = []
     verify(
-        Session(agent, SimpleNamespace(say=lines.append), object()),
+        Session(Connection(agent), SimpleNamespace(say=lines.append), object()),
         [Goal(project="shop", version="v1", is_rollback=True)],
     )
     assert ["`migrate` of the abandoned release is still running on n1" in line for line in lines] == [True] * warns

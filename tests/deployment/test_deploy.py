@@ -55,7 +55,7 @@ def follow_site(roles, version, problems=()):
     def get(path, *_):
         return {"site": next(roles)} if path == "/v1/roles" else Problems(at=0, problems=list(problems))
 
-    follow.follow_releases(Session(SimpleNamespace(get=get), JsonDisplay()), {"site": version})
+    follow.follow_releases(Session(Connection(SimpleNamespace(get=get)), JsonDisplay()), {"site": version})
 
 
 def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.client.connection import Connection
 from manor.deployment.change import apply_changes
 from manor.deployment.execute import upload
 from manor.deployment.options import ChangeOptions
@@ -28,9 +29,11 @@ class Shop:
         text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{uploads: }}"
         self.release = unbuilt_release(self._directory, text, image)
         lines = []
-        session = Session(self.cluster, CallbackDisplay(lines.append), Cluster("live", self._directory, ClusterFile()))
-        role = fetch_role(session.reads, "shop")
-        change = deployment_of(session.reads, self.release, role, (), dry_run=dry_run)
+        session = Session(
+            Connection(self.cluster), CallbackDisplay(lines.append), Cluster("live", self._directory, ClusterFile())
+        )
+        role = fetch_role(session.connection, "shop")
+        change = deployment_of(session.connection, self.release, role, (), dry_run=dry_run)
         self.versions = apply_changes(session, [change], ChangeOptions(dry_run=dry_run, no_follow=not follow))
         return "\n".join(lines)
 

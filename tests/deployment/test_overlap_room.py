@@ -3,6 +3,7 @@
 import pytest
 
 from manor.cli.projects import deploy
+from manor.client.connection import Connection
 from manor.deployment.execute import upload
 from manor.deployment.options import DeployOptions
 from manor.deployment.session import CallbackDisplay, Session
@@ -32,7 +33,7 @@ def test_an_update_needs_no_spare_room(tmp_path, monkeypatch, options, overlaps,
     text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{data: }}"
     for image in ("v1", "v2"):
         lines = []
-        session = Session(cluster, CallbackDisplay(lines.append), Cluster("live", tmp_path, ClusterFile()))
+        session = Session(Connection(cluster), CallbackDisplay(lines.append), Cluster("live", tmp_path, ClusterFile()))
         deploy._roll_out(DeployOptions(no_follow=True), session, [unbuilt_release(tmp_path, text, image)])
         assert any(line.startswith(WARNING) for line in lines) == is_warned
     view = cluster.view()

@@ -144,7 +144,9 @@ def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
     release = release_with(metadata)
 
     def repeat(*, dry_run):
-        return deploy._roll_out(DeployOptions(dry_run=dry_run), Session(port_taken, LinesDisplay()), [release])
+        return deploy._roll_out(
+            DeployOptions(dry_run=dry_run), Session(Connection(port_taken), LinesDisplay()), [release]
+        )
 
     assert repeat(dry_run=True) == {}
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
@@ -159,7 +161,10 @@ def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
     monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
-        verify(Session(port_taken, LinesDisplay(), object()), [Goal(project="shop", version="v1", is_rollback=True)])
+        verify(
+            Session(Connection(port_taken), LinesDisplay(), object()),
+            [Goal(project="shop", version="v1", is_rollback=True)],
+        )
 
 
 def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
@@ -195,7 +200,10 @@ def test_the_removal_of_the_last_route_is_awaited():
     def get(path, kind=None):
         return {"data": {}} if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
 
-    verify(Session(SimpleNamespace(get=get), LinesDisplay()), [Goal(project="shop", routes=(), had_routes=True)])
+    verify(
+        Session(Connection(SimpleNamespace(get=get)), LinesDisplay()),
+        [Goal(project="shop", routes=(), had_routes=True)],
+    )
     assert not left
 
 

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.client.connection import Connection
 from manor.deployment.execute import verdicts
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
@@ -35,7 +36,7 @@ def report(virtual_clock):
                 raise NoConnection("down")
             return {"shop": found}
 
-        session = Session(SimpleNamespace(get=get), SimpleNamespace(say=said.append))
+        session = Session(Connection(SimpleNamespace(get=get)), SimpleNamespace(say=said.append))
         if wait:
             verdicts.await_verdicts(session, {"shop": "v2"}, watch_s or {})
         else:

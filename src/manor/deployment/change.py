@@ -47,13 +47,15 @@ def apply_changes(
     were found before the build. `on_accepted` runs the steps that need a login on the nodes. `on_delivered` is
     called once the built images are no longer needed, before any wait for the cluster.
     """
-    plans = make_plans(session.reads, changes, options)
+    plans = make_plans(session.connection, changes, options)
     for change, plan in zip(changes, plans, strict=True):
         if plan.release is not None and not (options.dry_run or options.no_follow):
             outcome = "nothing was deployed" if change.built else "nothing was rolled back"
-            require_managed_nodes(session.reads, plan.project, change.state.nodes, outcome)
+            require_managed_nodes(session.connection, plan.project, change.state.nodes, outcome)
         elif (restarted := plan.services_to(Action.RESTART)) and plan.release is None:
-            require_managed_nodes(session.reads, plan.project, change.state.nodes, "nothing was restarted", restarted)
+            require_managed_nodes(
+                session.connection, plan.project, change.state.nodes, "nothing was restarted", restarted
+            )
     review_plans(session, changes, plans, options, unconfirmed)
     if options.dry_run:
         return {}
@@ -81,12 +83,18 @@ def _verify(session: Session, changes: Sequence[Change], plans: Sequence[Plan], 
     try:
         verify(session, goals, wait_for_verdict=options.wait_for_verdict)
     except DeployFailed as error:
-        advice = [line for change, plan in pairs for line in _advise_after_failure(session.agent, change.state, plan)]
+        advice = [
+            line
+            for change, plan in pairs
+            for line in _advise_after_failure(session.connection.agent, change.state, plan)
+        ]
         if advice:
             raise DeployFailed("\n".join([str(error), *advice])) from error
         raise
     changed = [goal.project for goal in goals if goal.version or goal.counts or goal.ready]
-    warn_of_silent_nodes(session.agent, changed, session.warn)  # the connection has the nodes from before the change
+    warn_of_silent_nodes(
+        session.connection.agent, changed, session.warn
+    )  # the connection has the nodes from before the change
 
 
 def _advise_after_failure(agent: Client, state: ProjectState, plan: Plan) -> list[str]:

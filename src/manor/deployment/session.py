@@ -4,31 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
 
 from manor.client.connection import Connection
 from manor.delivery.progress import Display, LinesDisplay
-from manor.http.client import Client
 from manor.provision.clusters import Cluster
 
 
 @dataclass(frozen=True)
 class Session:
-    """One command's API client and output."""
+    """One command's connection to the cluster, and its output, which also shows what the connection waits for."""
 
-    agent: Client
+    connection: Connection
     display: Display
     cluster: Cluster | None = None  # needed to deliver a release
     to_stderr: Callable[[str], None] | None = None  # set if the display is only for results
     is_running: Callable[[str], bool] = lambda _: False  # whether a dead node responds over SSH
 
-    @cached_property
-    def connection(self) -> Connection:
-        return Connection(self.agent, self.note)
-
-    @property
-    def reads(self) -> Connection:
-        return self.connection
+    def __post_init__(self) -> None:
+        self.connection.say = self.note
 
     def warn(self, text: str) -> None:
         if self.to_stderr is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from manor.cli.runner import Context, Parser
+from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.change import apply_changes
 from manor.deployment.options import ChangeOptions
@@ -29,5 +30,5 @@ def add_allow_empty(parser: Parser) -> None:
 
 def change_services(context: Context, change: Change, first: Callable[[], None] = lambda: None) -> None:
     """Apply a change that keeps the release. `first` runs once its plan is accepted."""
-    session = Session(context.agent, LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)
+    session = Session(Connection(context.agent), LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)
     apply_changes(session, [change], ChangeOptions.of(context.options), on_accepted=lambda _: first())

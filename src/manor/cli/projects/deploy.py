@@ -110,11 +110,11 @@ def deploy(options: DeployOptions, display: Display) -> int:
     cluster = choose_cluster(options.cluster or project.cluster)
     roles = wanted_roles(project, list(options.roles))
     agent = cluster.any_agent()
-    session = Session(agent, display, cluster)
+    session = Session(Connection(agent), display, cluster)
     if options.rollback:
         roll_back_projects(session, list(roles), options)
         return 0
-    reads = session.reads
+    reads = session.connection
     if not options.dry_run:
         for name in roles:
             require_right_to_deploy(reads, name)
@@ -210,12 +210,12 @@ def deploy_project(
     except ManorError:
         compose.compile()  # errors in the file come first
         raise
-    session = Session(agent, display, cluster)
+    session = Session(Connection(agent), display, cluster)
     if options.rollback:
         roll_back_projects(session, [compose.name], options)
         return None
     lock.enter_context(lock_generated_files(compose.root, display))
-    reads = session.reads
+    reads = session.connection
     deployed_role = fetch_role(reads, compose.name)
     role = compose.prepare(reads, deployed_role, deployed_role.destination, display)
     assert compose.native is not None
@@ -248,7 +248,7 @@ def _build_project(
     if not options.no_build and needs_node(compose.native.containers, options.builder):
         from manor.deployment.assemble.node_build import open_node_build
 
-        on_node = node_build.enter_context(open_node_build(session.agent, compose, display))
+        on_node = node_build.enter_context(open_node_build(session.connection.agent, compose, display))
         release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display, on_node.read_files)
         return replace(release, deliver_images=on_node.deliver)
 
@@ -284,7 +284,7 @@ def _roll_out(
 
     Return the new versions by role.
     """
-    reads = session.reads
+    reads = session.connection
     releases = [_fit_to_cluster(reads, release, session.display) for release in built]
     roles = fetch_roles(reads)
     check_routes(reads, releases, roles)
@@ -302,7 +302,7 @@ def _roll_out(
             from manor.volume_operations.access import VolumeAccess
 
             assert session.cluster is not None
-            back_up_roles(VolumeAccess(session.cluster, session.agent, session.display.say), changing)
+            back_up_roles(VolumeAccess(session.cluster, session.connection.agent, session.display.say), changing)
 
     changes = [
         deployment_of(reads, release, roles.get(release.name, RoleInfo()), orphans, dry_run=options.dry_run)

@@ -41,9 +41,9 @@ def _try_logins(session: Session, change: Change, service: str, variables: Mappi
     state = change.state
     if state.version is None or not state.instances.get(service):
         return "is not running, so manor cannot try the new ones"
-    access = VolumeAccess(session.cluster, session.agent, session.note)
+    access = VolumeAccess(session.cluster, session.connection.agent, session.note)
     try:
-        nodes = session.reads.get("/v1/nodes?brief=1")
+        nodes = session.connection.get("/v1/nodes?brief=1")
         node, instances = choose_instances(access.schedule(), state.name, service, nodes, None)
         trial = LoginTrial(sandbox=state.sandbox, instances=instances, variables=variables)
         refused = BackupNodes(access).call(node, Request(operation="try-logins", trial=trial)).refused

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
 from manor.cli.projects.password_check import check_passwords
 from manor.cli.runner import Command, Context, Parser
+from manor.client.connection import Connection
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.change import apply_changes
 from manor.deployment.options import ChangeOptions
@@ -31,7 +32,9 @@ def _run(context: Context) -> None:
     options = context.options
     project = context.project.name
     display = context.display if options.verbose or options.json else QuietDisplay(context.display)
-    roll_back_projects(Session(context.agent, display, context.cluster), [project], ChangeOptions.of(options))
+    roll_back_projects(
+        Session(Connection(context.agent), display, context.cluster), [project], ChangeOptions.of(options)
+    )
 
 
 def roll_back_projects(session: Session, projects: Sequence[str], options: ChangeOptions) -> None:
@@ -41,7 +44,7 @@ def roll_back_projects(session: Session, projects: Sequence[str], options: Chang
     changes = []
     for project in projects:
         version = options.version or _unfinished_target(session, project, notes[project])
-        changes.append(rollback_of(session.reads, project, version, dry_run=options.dry_run))
+        changes.append(rollback_of(session.connection, project, version, dry_run=options.dry_run))
 
     def record(_plans: object) -> None:
         for change in changes if options.version is None else ():
@@ -53,8 +56,8 @@ def roll_back_projects(session: Session, projects: Sequence[str], options: Chang
 
 
 def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:
-    role = fetch_role(session.reads, project)
-    target = role.version if note.has_led_to(role) else failed_rollback_target(session.reads, project, role)
+    role = fetch_role(session.connection, project)
+    target = role.version if note.has_led_to(role) else failed_rollback_target(session.connection, project, role)
     if target is not None:
         advice = "to go further back, name one of `manor releases`"
         session.note(f"{project}: repeating the rollback to {target}, which was not seen to succeed; {advice}")

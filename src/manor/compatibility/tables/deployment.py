@@ -163,4 +163,14 @@ CHANGES = Changes(
         "deployment.options:ChangeOptions",
         "deployment.plan.goal:Goal",
     ],
+    keywords={
+        "deployment.session:Session": {"agent": "connection"},
+    },
+    forms={
+        "deployment.session:Session": {"connection": "compatibility.retired.deployment.session:as_connection"},
+    },
+    members={
+        "deployment.session:Session.agent": "compatibility.retired.deployment.session:agent",
+        "deployment.session:Session.reads": "compatibility.retired.deployment.session:reads",
+    },
 )

@@ -34,7 +34,7 @@ def deliver_releases(session: Session, plans: Sequence[Plan], version: str | Non
     from manor.deployment.execute.upload import deliver_all, next_version
 
     assert session.cluster is not None
-    roles = fetch_roles(session.reads)
+    roles = fetch_roles(session.connection)
     numbered = {release.name: roles[release.name] for release in releases if release.name in roles}
     if any(role.declared_by != "release" for role in numbered.values()):
         numbered = roles  # roles.yaml may link roles, and versions of one name then roll back together
@@ -42,7 +42,9 @@ def deliver_releases(session: Session, plans: Sequence[Plan], version: str | Non
     releases = [release.with_version(name) for release in releases]
     for release in releases:
         show_step(session.display, release.name, "uploading")
-    published = deliver_all(session.cluster, session.agent, releases, roles, session.display, renumber=not version)
+    published = deliver_all(
+        session.cluster, session.connection.agent, releases, roles, session.display, renumber=not version
+    )
     by_project = {release.name: release for release in published}
     return [_with_published(plan, by_project.get(plan.project)) for plan in plans]
 
@@ -55,7 +57,7 @@ def _with_published(plan: Plan, release: BuiltRelease | None) -> Plan:
 
 def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
     """Send a plan's steps to the scheduler. Raises ManorError."""
-    agent = session.agent
+    agent = session.connection.agent
     if plan.release is None and plan.goal.version is not None:  # an earlier command has begun it
         changes.made(plan.project, describe_continuing(plan.project, plan.goal.version))
     if plan.release is None and plan.done_release is not None and (version := plan.done_release.role.destination):
@@ -79,11 +81,11 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
 def _start_release(session: Session, plan: Plan, step: ReleaseStep, options: ChangeOptions) -> None:
     if step.built is not None:
         show_step(session.display, plan.project, f"deploying {step.version}")
-        begin(session.agent, step.built, session.display, options.allow_empty)
+        begin(session.connection.agent, step.built, session.display, options.allow_empty)
         return
     assert step.rollback_to is not None
     start_rollback(
-        session.agent,
+        session.connection.agent,
         plan.project,
         step.role,
         step.rollback_to,
@@ -115,4 +117,4 @@ def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
             session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
         elif role.ready < role.wanted:
             session.warn(f"{name} has only {role.ready} of {role.wanted} instances ready; see `manor status`")
-        dismiss_rollback(session.agent, name, role, session.display)
+        dismiss_rollback(session.connection.agent, name, role, session.display)

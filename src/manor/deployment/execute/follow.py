@@ -93,7 +93,9 @@ class _Follower:
 
     def _explain(self, trouble: Trouble, role: RoleInfo) -> str:
         cause = "\n".join(map(visible, trouble.cause.splitlines()))
-        lines = process_log_lines(self._session.agent, trouble.role, role.nodes, trouble.processes, self._since_ms)
+        lines = process_log_lines(
+            self._session.connection.agent, trouble.role, role.nodes, trouble.processes, self._since_ms
+        )
         return f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
 
 

@@ -29,7 +29,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
         update = snapshot.roles.get(project, RoleInfo()).update
         try:
             with changes.attempt(project, f"the migrations of {project} continue; deploy again to follow them"):
-                send_action(session.agent, project, action="migrate", version=version)
+                send_action(session.connection.agent, project, action="migrate", version=version)
         except DeployFailed as refusal:
             if update is None:
                 return Failed(str(refusal))
@@ -58,13 +58,13 @@ def finish_migrations(session: Session, project: str, jobs: Sequence[str]) -> No
         show_row(session.display, job, "done")
     for service in sorted({*role.crash_loops, *role.given_up}):
         show_row(session.display, service, "restarting")
-        restart_service(session.agent, project, service, session.note)
+        restart_service(session.connection.agent, project, service, session.note)
 
 
 def _failure(session: Session, project: str, role: RoleInfo, jobs: Sequence[str], since_ms: int) -> DeployFailed:
     end_rows(session.display, {project: "failed"})
     if role.restart_error is None:
         return DeployFailed(f"{project}: a volume's content was replaced while its jobs ran; deploy again")
-    lines = process_log_lines(session.agent, project, role.nodes, jobs, since_ms)
+    lines = process_log_lines(session.connection.agent, project, role.nodes, jobs, since_ms)
     remedy = f"Fix the cause and deploy again; `manor logs {project}` shows more."
     return DeployFailed(f"{project}: the restored data is not migrated: {visible(role.restart_error)}{lines}\n{remedy}")

@@ -35,9 +35,9 @@ def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = 
     _check_verdicts(session, goals, wait=wait_for_verdict)
     _check_replication(session, [goal.project for goal in goals if goal.replication])
     for goal in goals:
-        services = list(settled_services(session.agent, goal, session.note))
+        services = list(settled_services(session.connection.agent, goal, session.note))
         if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
-            refuse_cut_off_nodes(session.agent, goal.project, stopped, session.is_running)
+            refuse_cut_off_nodes(session.connection.agent, goal.project, stopped, session.is_running)
         for service in services:
             session.display.say(_describe_count(goal, service))
     _check_routes(session, goals)
@@ -64,7 +64,7 @@ def verify_services(
         for project, names in by_project.items()
     ]
     try:
-        verify(Session(agent, CallbackDisplay(say)), goals)
+        verify(Session(Connection(agent), CallbackDisplay(say)), goals)
     except DeployFailed as error:
         raise DeployFailed(f"{done}; {error}") from error
 
@@ -74,7 +74,7 @@ def report_unverified(session: Session, goals: Sequence[Goal]) -> None:
     say = session.display.say
     for goal in goals:
         if goal.is_rollback and goal.version is not None:
-            report_abandoned_jobs(session.agent, goal.project, goal.version, session.display)
+            report_abandoned_jobs(session.connection.agent, goal.project, goal.version, session.display)
         if goal.shipped_since is not None:
             say(f"{goal.project}: `manor logs {goal.project}` will name any shipped file that is not updated")
     if any(goal.replication and not goal.is_rollback for goal in goals):
@@ -93,9 +93,9 @@ def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
     follow_releases(session, targets)
     for goal in goals:
         if goal.is_rollback:
-            report_rollback(session.agent, goal.project, targets[goal.project], began_at, session.display)
+            report_rollback(session.connection.agent, goal.project, targets[goal.project], began_at, session.display)
         if goal.shipped_since is not None:
-            for notice in fetch_shipped_notices(session.agent, goal.project, goal.shipped_since):
+            for notice in fetch_shipped_notices(session.connection.agent, goal.project, goal.shipped_since):
                 session.display.say(notice)
 
 
@@ -114,7 +114,7 @@ def _check_verdicts(session: Session, goals: Sequence[Goal], *, wait: bool) -> N
 def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not projects:
         return
-    agent = session.agent
+    agent = session.connection.agent
     scheduled = role_parts(schedule_of(retry(lambda: agent.get("/v1/schedule"), session.note, agent)))
     parts = [part for name, part in scheduled.items() if name in projects]
     keys = [f"{part.sandbox}/{name}" for part in parts for name in part.volume_options]
@@ -180,14 +180,14 @@ def _describe_count(goal: Goal, service: ServiceStatus) -> str:
 def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     declared = [route for goal in goals for route in goal.routes or ()]
     if not declared and any(goal.had_routes for goal in goals):
-        wait_for_withdrawal(session.agent, session.warn)
-    for line in describe_served(session.agent, declared, session.note):
+        wait_for_withdrawal(session.connection.agent, session.warn)
+    for line in describe_served(session.connection.agent, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:
         if goal.routes is not None or (goal.served is not None and not goal.served):
             continue
         try:
-            check_served(session.agent, goal.project, session.warn, goal.served)
+            check_served(session.connection.agent, goal.project, session.warn, goal.served)
         except DeployFailed as error:
             if goal.must_serve:
                 raise

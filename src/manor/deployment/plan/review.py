@@ -38,7 +38,7 @@ def review_plans(
     if options.dry_run:
         end_rows(session.display)
     if options.dry_run or (hazards and reaction is OnHazard.ASK):
-        for line in _describe(session.agent, changes, plans):
+        for line in _describe(session.connection.agent, changes, plans):
             session.display.say(line)
     for change, plan in zip(changes, plans, strict=True):
         if plan.guarantees:
@@ -49,7 +49,7 @@ def review_plans(
 def _show_schema_change(session: Session, project: str, target: str) -> None:
     from manor.deployment.plan.schema_change import describe_schema_since
 
-    if line := describe_schema_since(session.reads, project, target):
+    if line := describe_schema_since(session.connection, project, target):
         session.note(visible(line))
 
 

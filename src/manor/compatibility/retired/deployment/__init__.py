@@ -10,6 +10,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from manor.client.conditions.reports import unreported_nodes
+from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S
 from manor.client.wait import Waiting, now
@@ -47,20 +48,23 @@ def wait_until_ready(agent: Client, users: Sequence[str], say: Callable[[str], N
 
 
 def report_replication(agent: Client, roles: Collection[str], say: Callable[[str], None]) -> None:
-    verify(Session(agent, CallbackDisplay(say)), [Goal(project=name, replication=True, routes=()) for name in roles])
+    verify(
+        Session(Connection(agent), CallbackDisplay(say)),
+        [Goal(project=name, replication=True, routes=()) for name in roles],
+    )
 
 
 def follow_rollbacks(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display) -> int:
     goals = [Goal(project=name, version=targets[name], is_rollback=True, replication=True) for name in targets]
-    verify(Session(agent, display, cluster), goals)
+    verify(Session(Connection(agent), display, cluster), goals)
     return 0
 
 
 def start_rollbacks(
     agent: Client, names: Sequence[str], version: str | None, display: Display, *, dry_run: bool = False
 ) -> dict[str, str]:
-    session = Session(agent, display)
-    changes = [rollback_of(session.reads, name, version) for name in names]
+    session = Session(Connection(agent), display)
+    changes = [rollback_of(session.connection, name, version) for name in names]
     apply_changes(session, changes, ChangeOptions(version=version, dry_run=dry_run, yes=True, no_follow=True))
     return {change.state.name: str(change.wanted.rollback_to) for change in changes}
 

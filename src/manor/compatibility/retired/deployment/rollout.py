@@ -47,7 +47,7 @@ class ScheduleWatch:
 
 def follow_all(cluster: Cluster, agent: Client, targets: Mapping[str, str], display: Display, *, follow: bool) -> int:
     if follow:
-        follow_releases(Session(agent, display, cluster), targets)
+        follow_releases(Session(Connection(agent), display, cluster), targets)
     return 0
 
 
@@ -60,7 +60,7 @@ def report_verdicts(
     wait: bool,
     watch_s: Mapping[str, float] = {},
 ) -> None:
-    session = Session(agent, display, cluster)
+    session = Session(Connection(agent), display, cluster)
     if wait:
         await_verdicts(session, targets, watch_s)
     else:
