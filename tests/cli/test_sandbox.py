@@ -42,11 +42,11 @@ def test_the_commands_in_the_refusals_make_the_project_compile(tmp_path, monkeyp
     monkeypatch.setattr(sandbox, "allow", lambda _, role, needed, say: texts.append(widen(texts[-1], role, needed)))
     for left in range(6, 0, -1):  # a sandbox of its own does not hide the other refusals
         with pytest.raises(ConfigError) as caught:
-            Compiled(tmp_path, NEEDY, own_sandbox=left < 6, allowances=Allowances.of(config(texts[-1])))
+            Compiled(tmp_path, NEEDY, own_sandbox=left < 6, allowances=config(texts[-1]).allowances)
         commands = re.findall("`manor sandbox (allow shop .*)`", str(caught.value))
         assert len(commands) == left
         assert sandbox.main(shlex.split(commands[0])) == 0
-    Compiled(tmp_path, NEEDY, own_sandbox=True, allowances=Allowances.of(config(texts[-1])))
+    Compiled(tmp_path, NEEDY, own_sandbox=True, allowances=config(texts[-1]).allowances)
     final = config(texts[-1])
     assert (final.kept_capabilities, final.memory_limit, final.pids_limit) == (("SYS_PTRACE",), 6 * 2**30, 5000)
     assert final.readonly_paths == {"/etc/it's here": "/etc/it's here"} and final.own_ids
@@ -64,7 +64,7 @@ def test_the_commands_in_the_refusals_make_the_project_compile(tmp_path, monkeyp
 def test_the_rest_of_a_sandbox_file_is_kept(text):
     needed = Allowances(ports=((25, 25), (91, 92)), networks=("data",))
     widened = widen(text, "shop.yaml", needed)
-    assert Allowances.of(config(widened)).ports == ((80, 80), (90, 95), (25, 25))
+    assert config(widened).allowances.ports == ((80, 80), (90, 95), (25, 25))
     assert (config(widened).network, config(widened).allow_networks) == ("routed", ("data",))
     assert "# the reason" in widened and widen(widened, "shop.yaml", needed) == widened
 
@@ -110,7 +110,7 @@ def test_each_grant_can_be_revoked_alone(name):
     grant = Allowances(**{name: GRANTS[name]})
     revoked = Revocation(**{name: True}) if name in ("memory", "pids") else Revocation(named=grant)
     narrowed = narrow(WIDEST, "shop.yaml", revoked, config(PLAIN))
-    assert Allowances.of(config(WIDEST)).beyond(Allowances.of(config(narrowed))) == grant
+    assert config(WIDEST).allowances.beyond(config(narrowed).allowances) == grant
     assert "# the reason" in narrowed and narrow(narrowed, "shop.yaml", revoked, config(PLAIN)) == narrowed
     assert not is_equivalent(config(widen(PLAIN, "shop.yaml", grant)), config(PLAIN))
 
@@ -126,7 +126,7 @@ def test_revoking_all_returns_to_the_default_but_keeps_other_edits(default, edit
 
 def test_revoking_splits_a_range_and_never_raises_a_limit():
     revoked = Revocation(named=Allowances(ports=((22, 23), (70, 90))), memory=True)
-    left = Allowances.of(config(narrow(WIDEST, "shop.yaml", revoked, config("memory-limit: 64Gi"))))
+    left = config(narrow(WIDEST, "shop.yaml", revoked, config("memory-limit: 64Gi"))).allowances
     assert (left.ports, left.memory) == (((20, 21), (24, 25)), 2**33)
 
 

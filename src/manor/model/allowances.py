@@ -5,12 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 from pathlib import PurePosixPath
-from typing import TYPE_CHECKING
 
 import msgspec
-
-if TYPE_CHECKING:
-    from manor.lithos import process_config as lithos
 
 
 class Allowances(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,22 +23,6 @@ class Allowances(msgspec.Struct, frozen=True, kw_only=True):
     host_network: bool = False
     direct_ports: bool = False
     set_id: bool = False
-
-    @classmethod
-    def of(cls, sandbox: lithos.SandboxConfig) -> Allowances:
-        return cls(
-            ports=tuple((span.low, span.high) for span in sandbox.allow_published_ports),
-            capabilities=sandbox.kept_capabilities,
-            networks=sandbox.allow_networks,
-            readonly_paths=tuple(sandbox.readonly_paths),
-            writable_paths=tuple(sandbox.writable_paths),
-            memory=sandbox.memory_limit,
-            pids=sandbox.pids_limit,
-            host_ports=sandbox.allow_host_ports,
-            host_network=sandbox.allow_host_network,
-            direct_ports=sandbox.direct_ports,
-            set_id=sandbox.allow_set_id,
-        )
 
     def missing(self, needed: Allowances) -> Allowances:
         """Return the part of `needed` that this sandbox does not allow."""

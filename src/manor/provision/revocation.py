@@ -30,7 +30,7 @@ def narrow(text: str, file: str, revoked: Revocation, default: SandboxConfig | N
         return text
     if default is None:
         raise ManorError(f"{file}: the node has no default sandbox to return to; edit this file instead")
-    usual, present = Allowances.of(default), Allowances.of(parse_sandbox(text, file))
+    usual, present = default.allowances, parse_sandbox(text, file).allowances
     limits: dict[str, Any] = {}
     if (revoked.memory or revoked.all_extras) and usual.memory and _exceeds(present.memory, usual.memory):
         limits["memory-limit"] = format_memory(usual.memory)
@@ -42,7 +42,7 @@ def narrow(text: str, file: str, revoked: Revocation, default: SandboxConfig | N
 
 def is_equivalent(one: SandboxConfig, other: SandboxConfig) -> bool:
     """Return whether two sandboxes differ at most in how they write their ports and capabilities."""
-    ours, theirs = Allowances.of(one), Allowances.of(other)
+    ours, theirs = one.allowances, other.allowances
     respelled = msgspec.structs.replace(
         one, allow_published_ports=other.allow_published_ports, capabilities=other.capabilities
     )
@@ -57,14 +57,14 @@ def _without(text: str, file: str, revoked: Allowances) -> str:
     sandbox = parse_sandbox(text, file)
     before, after = _remaining_options(sandbox, Allowances()), _remaining_options(sandbox, revoked)
     text = with_options(text, file, {option: value for option, value in after.items() if value != before[option]})
-    left = Allowances.of(parse_sandbox(text, file))
+    left = parse_sandbox(text, file).allowances
     _refuse_covered(file, revoked.readonly_paths, left.readonly_paths, "--read-path")
     _refuse_covered(file, (*revoked.readonly_paths, *revoked.writable_paths), left.writable_paths, "--write-path")
     return text
 
 
 def _remaining_options(sandbox: SandboxConfig, revoked: Allowances) -> dict[str, Any]:
-    present = Allowances.of(sandbox)
+    present = sandbox.allowances
     return {
         "allow-published-ports": [*map(format_ports, subtract_ports(present.ports, revoked.ports))],
         "capabilities": [name for name in present.capabilities if name not in revoked.capabilities],

@@ -105,7 +105,7 @@ def _useless_grants(sandbox: SandboxConfig, needed: Allowances) -> list[str]:
 def widen(text: str, file: str, needed: Allowances) -> str:
     """Return a sandbox file that also allows `needed`, keeping its other lines. Raises ManorError."""
     sandbox = parse_sandbox(text, file)
-    present = Allowances.of(sandbox)
+    present = sandbox.allowances
     missing = present.missing(needed)
     changes: dict[str, Any] = {
         "allow-published-ports": missing.ports and [*map(format_ports, (*present.ports, *missing.ports))],

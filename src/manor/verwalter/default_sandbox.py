@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final
 
 from manor.lithos import process_config as lithos
 from manor.lithos.process_config import DefaultSandbox
-from manor.model.allowances import Allowances
 
 if TYPE_CHECKING:
     from manor.verwalter.settings import Settings
@@ -31,7 +30,7 @@ def describe_default_sandbox(settings: Settings) -> DefaultSandbox:
     for name in own_sandboxes:
         with contextlib.suppress(lithos.ConfigError):  # reported with the node's errors
             sandbox = lithos.read_sandbox(places.sandbox_file(name), warn=lambda _: None).value
-            allowances[name] = Allowances.of(sandbox)
+            allowances[name] = sandbox.allowances
     text = places.default_sandbox.read_text() if places.default_sandbox.exists() else None
     return DefaultSandbox(
         roles_from_releases=settings.roles_from_releases,

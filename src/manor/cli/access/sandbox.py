@@ -226,7 +226,7 @@ def _domains_of(domains: Mapping[str, str], project: str) -> list[str]:
 def _list(context: Context) -> None:
     described = fetch_default_sandbox(context.agent)
     config = described.parse_config()
-    default = Allowances() if config is None else Allowances.of(config)
+    default = Allowances() if config is None else config.allowances
     projects = {name: described.allowances.get(name) for name in sorted(described.own_sandboxes)}
     rows = [] if config is None else [("(default)", _as_flags(default), "-")]
     for name, allowed in projects.items():

@@ -23,6 +23,12 @@ CHANGES = Changes(
     keywords={
         "model.rules": {"this": "role"},
     },
+    forms={
+        "model.ingress.routes:sandbox_problem": {"sandbox": "compatibility.retired.sandboxes:as_allowances"},
+    },
+    members={
+        "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",
+    },
     dataclasses=[
         "model.health.instance_history:Track",
         "model.health.snapshot:HealthSnapshot",

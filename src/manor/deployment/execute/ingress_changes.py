@@ -50,7 +50,7 @@ def wait_for_maintenance(
 
 def wait_for_refusals(agent: Client, role: str, sandboxes: Mapping[str, SandboxConfig]) -> None:
     def forbids(node: str, route: Route) -> bool:
-        return node in sandboxes and bool(sandbox_problem(route, sandboxes[node]))
+        return node in sandboxes and bool(sandbox_problem(route, sandboxes[node].allowances))
 
     _require_applied(_wait(agent, partial(forbidden_routes_closed, role, forbids)))
 

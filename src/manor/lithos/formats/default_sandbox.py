@@ -31,4 +31,4 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
         """Return what a role's sandbox allows; None if it has none, or the node does not say. Raises ConfigError."""
         if role in self.own_sandboxes or (sandbox := self.parse_config()) is None:
             return self.allowances.get(role)
-        return Allowances.of(sandbox)
+        return sandbox.allowances

@@ -20,6 +20,7 @@ from manor.lithos.formats.field_types import (
     PortRanges,
     id_map_problems,
 )
+from manor.model.allowances import Allowances
 
 OUTPUT_BYTES_MIN: Final = 65_536
 OWN_IDS_COUNT: Final = 65_536
@@ -121,6 +122,22 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
         """The capabilities that containers keep, named without `CAP_` and sorted."""
         names = set(CAPABILITIES) if self.capabilities == "all" else {_capability(name) for name in self.capabilities}
         return tuple(sorted(names))
+
+    @property
+    def allowances(self) -> Allowances:
+        return Allowances(
+            ports=tuple((span.low, span.high) for span in self.allow_published_ports),
+            capabilities=self.kept_capabilities,
+            networks=self.allow_networks,
+            readonly_paths=tuple(self.readonly_paths),
+            writable_paths=tuple(self.writable_paths),
+            memory=self.memory_limit,
+            pids=self.pids_limit,
+            host_ports=self.allow_host_ports,
+            host_network=self.allow_host_network,
+            direct_ports=self.direct_ports,
+            set_id=self.allow_set_id,
+        )
 
 
 def default_sandbox_problems(config: SandboxConfig) -> Iterable[tuple[OptionPath, str]]:

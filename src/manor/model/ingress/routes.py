@@ -6,7 +6,7 @@ import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -18,9 +18,6 @@ from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.model.network.service_map import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.model.schedule import found_at
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
-
-if TYPE_CHECKING:
-    from manor.lithos.process_config import SandboxConfig
 
 HTTP_PORTS: Final = (80, 443)
 ROUTES_PER_DAEMON_MAX: Final = 256
@@ -279,11 +276,10 @@ def _conflict_remedy(route: Route, rival: Route) -> str:
     return f"to serve both, an administrator can run `manor sandbox allow {exact.role} --domain {exact.domain}`"
 
 
-def sandbox_problem(route: Route, sandbox: SandboxConfig | Allowances) -> str | None:
+def sandbox_problem(route: Route, sandbox: Allowances) -> str | None:
     """Return why the sandbox does not allow the route, with the command that would."""
-    allowed = sandbox if isinstance(sandbox, Allowances) else Allowances.of(sandbox)
     needed = Allowances(ports=tuple((port, port) for port in (HTTP_PORTS if route.domain else (route.port,))))
-    if allowed.covers(needed):
+    if sandbox.covers(needed):
         return None
-    command = allowed.missing(needed).command(route.role)
+    command = sandbox.missing(needed).command(route.role)
     return f"the sandbox does not allow {route}; an administrator can run `{command}`"

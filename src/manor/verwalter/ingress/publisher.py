@@ -187,7 +187,7 @@ class IngressPublisher:
         for route in (scheduled for scheduled in routes if scheduled.service in services):
             service = services[route.service]
             try:
-                problem = sandbox_problem(route, sandbox_of(service.sandbox))
+                problem = sandbox_problem(route, sandbox_of(service.sandbox).allowances)
             except lithos.ConfigError as error:
                 problem = str(error).splitlines()[0]
             if problem is None:
