@@ -61,7 +61,8 @@ class World:
 
     def update(self, times, **shown):
         self.site["update"] = {"from": "v2", "to": "v3", **shown}
-        self.state["site"] = {"update": times}
+        stored = {"id": "v3", "source": "a", "target": "b", "started_ts": 0}
+        self.state["site"] = {"update": stored | {"backward": shown.get("direction") == "backward"} | times}
 
     def serve(self, *periods, **outcomes):
         web = {"role": "site", "daemon": "web"}

@@ -211,6 +211,28 @@ class NodeOffer(Struct, frozen=True, kw_only=True):
     capacity: dict[str, float]  # without the reserved amounts; what is not listed is unlimited
 
 
+class Phase(StrEnum):
+    """Where an update stands. `role_state.Update.phase` derives it from the stored fields.
+
+    An update can be paused in any phase, and resumes in the same one.
+    """
+
+    # It runs its migrations, and replaces instances batch by batch. Next: any other phase but MIGRATING, or the end.
+    PROGRESSING = "progressing"
+
+    # A step's share is ready, and waits for its `hold`, for `verify` or for linked roles. Next: likewise.
+    HOLDING = "holding"
+
+    # Blue-green: the new instances serve, and the old ones stay for `keep-old`. Next: the end, on either version.
+    SWITCHED = "switched"
+
+    # It only repeats the current version's migrations, after a restore. Next: REVERTING, or the end.
+    MIGRATING = "migrating"
+
+    # It is being undone. Next: the end, on the old version.
+    REVERTING = "reverting"
+
+
 class Update(Struct, frozen=True, kw_only=True):
     """A rollout in progress."""
 
@@ -219,16 +241,45 @@ class Update(Struct, frozen=True, kw_only=True):
     step: str | None = None
     direction: str = "forward"
     paused: bool = False
+
+    # This is prose for people. Programs read `phase`.
     waits_for: str | None = None
     reason: str | UnsetType | None = UNSET
     percent: int | float | UnsetType | None = UNSET
     rollback: bool | UnsetType = UNSET
-    holding: bool | UnsetType = UNSET  # it is at a `hold`, which the action `proceed` ends
-    overdue: str | UnsetType = UNSET  # a daemon that is past `up-timeout`, and is awaited without a time limit
-    unready: str | UnsetType = UNSET  # a daemon on a volume whose new instance is late
-    unready_entry: str | UnsetType = UNSET  # that instance's lithos entry
-    kept_because: str | UnsetType = UNSET  # why that does not roll the update back
-    awaits_fix: bool | UnsetType = UNSET  # so a later version may replace it
+
+    # Whether the action `proceed` is accepted.
+    holding: bool | UnsetType = UNSET
+
+    # A daemon that is past `up-timeout`, and is awaited without a time limit.
+    overdue: str | UnsetType = UNSET
+
+    # A daemon on a volume whose new instance is late, its lithos entry, and why the update is not rolled back.
+    unready: str | UnsetType = UNSET
+    unready_entry: str | UnsetType = UNSET
+    kept_because: str | UnsetType = UNSET
+
+    # Whether a later version may replace this update.
+    awaits_fix: bool | UnsetType = UNSET
+
+    # The responding node adds this. It is text, because a newer node may know more phases.
+    reported_phase: str | UnsetType = field(name="phase", default=UNSET)
+
+    @property
+    def phase(self) -> Phase:
+        """The reported phase. With an older node or a custom scheduler, only the direction is known."""
+        by_direction = Phase.REVERTING if self.direction == "backward" else Phase.PROGRESSING
+        return next((phase for phase in Phase if phase == self.reported_phase), by_direction)
+
+    @property
+    def is_paused_by_failure(self) -> bool:
+        """Whether the scheduler has paused it. An operator's pause has no reason."""
+        return self.paused and bool(self.reason)
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether it cannot be expected to end by itself."""
+        return self.paused or bool(self.overdue)
 
 
 class FailedVersion(Struct, frozen=True, kw_only=True):
@@ -291,7 +342,9 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
     given_up: dict[str, str] = {}  # daemon -> how an instance, its hook, health check or port failed for good
     crash_loops: dict[str, CrashLoop] = {}  # by daemon
-    unproven: dict[str, int] = {}  # daemon -> restarts; of a first version, while only time can show that it stays up
+
+    # The restarts of a first version's daemons that are not available yet: only time can show that they stay up.
+    unproven: dict[str, int] = {}
     cutover: Cutover | None = None
     title: str | None = None
     error: str | None = None

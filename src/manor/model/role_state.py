@@ -2,7 +2,12 @@
 
 It holds decisions and their times, and no measurements but a watch's evidence, so an idle round repeats the previous
 schedule. During an upgrade, old and new leaders alternate: unknown fields are dropped, and each new field needs a
-default that keeps the older version's decisions valid.
+default that keeps the older version's decisions valid. For the same reason an update's phase is derived, never stored.
+
+A merge takes the slots from one parent, because they only make sense together with its update. Operators' settings
+are merged one by one, and the latest wins. Each node keeps the placements that it has applied.
+
+`unproven`, `excused` and `excused_starts` keep their released names: no alias would reach `msgspec.structs.replace`.
 """
 
 from __future__ import annotations
@@ -17,6 +22,7 @@ import msgspec
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
+from manor.model.responses import Phase
 from manor.model.schedule import found_at
 from manor.model.verdict import Counts, Verdict
 from manor.model.versions import UpdateWatch, version_key
@@ -28,10 +34,11 @@ from manor.volumes.pin import VolumeLock as VolumeLock
 from manor.volumes.pin import VolumePin as VolumePin
 from manor.volumes.stores import Store
 
-Places = dict[str, dict[str, dict[str, int]]]  # daemon -> slot -> host name -> instances
-Ports = dict[
-    str, dict[str, dict[str, dict[str, dict[str, int]]]]
-]  # daemon -> slot -> host -> index -> variable -> port
+# daemon -> slot -> host name -> instances
+Places = dict[str, dict[str, dict[str, int]]]
+
+# daemon -> slot -> host name -> index -> variable -> port
+Ports = dict[str, dict[str, dict[str, dict[str, dict[str, int]]]]]
 T = TypeVar("T")
 STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 
@@ -72,7 +79,9 @@ class Predecessor(_Fixed, frozen=True, kw_only=True):
 
     ports: list[int] = []
     start_ms: int = 0
-    passed_first_check: bool = False  # so `start_ms` shows only when that was due
+
+    # If the first health check passed, `start_ms` is only an upper bound.
+    passed_first_check: bool = False
 
 
 class Update(_State, kw_only=True):
@@ -82,33 +91,81 @@ class Update(_State, kw_only=True):
     source: str
     target: str
     started_ts: int
-    step: int = 0  # of the declared steps; after the last one: all the rest
+
+    # The index of the current step. An implicit step after the declared ones replaces all remaining instances.
+    step: int = 0
     step_ts: int = 0
-    goals: dict[str, int] = {}  # daemon -> instances requested so far in the growing slot
-    goal_ts: int = 0  # when one of them rose
-    hold_ts: int | None = None  # since when the present share is reached
+
+    # How many instances of each daemon are requested in the growing slot, and from when `up-timeout` counts.
+    goals: dict[str, int] = {}
+    goal_ts: int = 0
+
+    # When the step's share was reached, and whether an operator has ended its hold.
+    hold_ts: int | None = None
     proceed: bool = False
-    image_ts: int | None = None  # since when nodes without the image have been waited for
-    run: str | None = None  # of the present step
-    switched_ts: int | None = None  # blue-green: since when the target serves
+
+    # When it began to wait for nodes that lack an image.
+    image_ts: int | None = None
+
+    # The id of the step's job.
+    run: str | None = None
+
+    # When a blue-green update moved the traffic to the target.
+    switched_ts: int | None = None
     backward: bool = False
     paused_ts: int | None = None
-    reason: str | None = None  # of the rollback or pause
+
+    # Why it was reverted or paused. It is None if an operator did that.
+    reason: str | None = None
     auto: bool = False
-    rollback: bool = False  # it leads to the previous version, at the request of an operator or a watch
-    only_migrations: bool = False  # it runs those of the current version again, and replaces no instance
-    names_in_use: bool = False  # a node still has failing instances of an earlier release under the new entry names
-    served: list[str] = []  # the target's changed daemons that have been ready on a volume
-    predecessors: dict[str, Predecessor] = {}  # by daemon
-    excused_starts: dict[str, int] = {}  # daemon -> those of its new instances while a service that it needs was down
-    unready_ts: dict[str, int] = {}  # daemon -> since when a new instance listens, but has not passed its check
-    unready: str | None = None  # a daemon on a volume whose new instance is late
-    kept_because: str | None = None  # why that does not roll the update back
-    awaits_data: bool = False  # an observation of the data may still do so
+
+    # The target is an earlier version, at the request of an operator or a watch. Such an update still moves forward.
+    rollback: bool = False
+    only_migrations: bool = False
+
+    # A node still has failing instances of an earlier release under the new entry names.
+    names_in_use: bool = False
+
+    # The target's changed daemons that have been ready on a volume.
+    served: list[str] = []
+    predecessors: dict[str, Predecessor] = {}
+
+    # How many starts of each daemon do not count as failures, because a service that it needs was down.
+    excused_starts: dict[str, int] = {}
+
+    # Since when each daemon has had a new instance that listens, but has not passed its health check.
+    unready_ts: dict[str, int] = {}
+
+    # A daemon on a volume whose new instance is late, why the update is not rolled back for it,
+    # and whether an observation of the data may still change that.
+    unready: str | None = None
+    kept_because: str | None = None
+    awaits_data: bool = False
+
+    @property
+    def phase(self) -> Phase:
+        """Derive the phase. The order matters: a later phase does not clear the fields of an earlier one."""
+        if self.backward:
+            return Phase.REVERTING
+        if self.only_migrations:
+            return Phase.MIGRATING
+        if self.switched_ts is not None:
+            return Phase.SWITCHED
+        if self.hold_ts is not None:
+            return Phase.HOLDING
+        return Phase.PROGRESSING
+
+    @property
+    def is_paused(self) -> bool:
+        return self.paused_ts is not None
+
+    @property
+    def is_paused_by_failure(self) -> bool:
+        return self.is_paused and self.reason is not None
 
     @property
     def is_holding(self) -> bool:
-        """Return whether it has reached a step's `hold`, which an operator may end."""
+        """Return whether the step's share has been reached. That stays true after a blue-green switch."""
         return self.hold_ts is not None and not self.backward
 
     @property
@@ -125,10 +182,16 @@ class Failure(_Fixed, frozen=True, kw_only=True):
 
     ts: int
     reason: str
-    entries: list[str] = []  # of lithos: a command, or the daemons of that side
-    manual: bool = False  # an operator rolled it back
-    cannot_start: bool = False  # a program of it could not be run
-    dead_nodes: list[str] = []  # they had volumes that it needs, so the failure says nothing against the version
+    entries: list[str] = []
+
+    # An operator rolled it back.
+    manual: bool = False
+
+    # One of its programs could not be executed.
+    cannot_start: bool = False
+
+    # These nodes had volumes that it needs, so the failure says nothing against the version.
+    dead_nodes: list[str] = []
 
 
 class LeftData(_Fixed, frozen=True, kw_only=True):
@@ -181,11 +244,17 @@ class Watch(_State, kw_only=True):
     settings: UpdateWatch = UpdateWatch()
     baseline: Baseline
     fallback: Fallback
-    earlier: Fallback | None = None  # that of the previous release, if its watch was cut short
-    requests_ts: int | None = None  # since when requests count; None while they do not
-    crashes_ts: int | None = None  # likewise
-    settle_ms: int = 0  # how long after the present interruption counting resumes
-    excused: list[str] = []  # daemons whose crashes do not count, because a changed dependency was down
+
+    # The fallback of the previous release, if its watch was cut short.
+    earlier: Fallback | None = None
+
+    # Since when requests and crashes count. Each is None during an interruption, and resumes `settle_ms` after it.
+    requests_ts: int | None = None
+    crashes_ts: int | None = None
+    settle_ms: int = 0
+
+    # The crashes of these daemons are ignored, because a changed dependency was down.
+    excused: list[str] = []
     changed_behind: dict[str, list[str]] = {}  # unchanged daemon -> the changed ones that it depends on
     suspected_ts: int | None = None
     noted_ts: int = 0  # when the verdict's evidence last changed
@@ -227,7 +296,9 @@ class Completion(_Fixed, frozen=True, kw_only=True):
 
     entry: str
     count: int
-    nodes: list[str] = []  # of a `per-node` daemon: the ids of those on which `count` instances have
+
+    # For a `per-node` daemon, the ids of the nodes on which `count` instances have completed.
+    nodes: list[str] = []
 
 
 class Run(_Fixed, frozen=True, kw_only=True):
@@ -239,11 +310,21 @@ class Run(_Fixed, frozen=True, kw_only=True):
     deadline_ts: int
     args: list[str] = []
     slot: str = "a"
-    backup: dict[str, Any] | None = None  # a `BackupJob`, in place of a command of the image
-    stored_by: list[str] | None = None  # until a majority has stored it and it may start: the nodes that have
-    abandoned: bool = False  # it counts as failed and must not start any more, but it may still be running
-    started_by: str | None = None  # the user who starts it with `manor run`; its node only reports the result
-    fills: dict[str, int] = {}  # of a step of an update: those before its start; see `migrations.py`
+
+    # A `BackupJob`, which runs in place of a command of the image.
+    backup: dict[str, Any] | None = None
+
+    # The nodes that have stored the run. It is None once a majority has, and only then may the run start.
+    stored_by: list[str] | None = None
+
+    # It counts as failed and must not start any more, but it may still be running.
+    abandoned: bool = False
+
+    # The user who starts it with `manor run`. Its node then only reports the result.
+    started_by: str | None = None
+
+    # For a migration, the `fill` of each volume before it started; see the scheduler's `migrations.py`.
+    fills: dict[str, int] = {}
 
 
 class Cron(_Fixed, frozen=True, kw_only=True):
@@ -255,8 +336,9 @@ class Cron(_Fixed, frozen=True, kw_only=True):
 class Receipt(_Fixed, frozen=True, kw_only=True):
     """An action that was applied. See the scheduler's `receipts.py`."""
 
-    request: str  # a digest of the action
-    message: str  # of the response; for a run, its id
+    # A digest of the action, and the response's message. For a run, the message is its id.
+    request: str
+    message: str
 
 
 class EmptyPermission(_Fixed, frozen=True, kw_only=True):
@@ -273,23 +355,43 @@ class RoleState(_State, kw_only=True):
     version_ts: int
     slot: str = "a"
     slots: dict[str, Slot]
-    previous: str | None = None  # the version that served before this one
-    earlier: list[str] = []  # those that served before `previous`, oldest first
-    unproven: bool = False  # this version was installed without an update and has not come up yet
-    came_up_ts: int | None = None  # when all instances of such a version were ready, unless one has failed since
-    retired_ts: int | None = None  # when the last slot was dropped; the next update reuses its entry names
-    rejected_setups: dict[str, Setup] = {}  # a change of the declaration that was rolled back
-    restart_error: str | None = None  # why the last update, if it kept the version, was rolled back
-    pin: str | None = None  # as last seen in the declaration
-    served: bool = False  # whether an instance was ever ready, so that a rollback is possible
+
+    # The version that served before this one, and those before that, oldest first.
+    previous: str | None = None
+    earlier: list[str] = []
+
+    # This version was installed without an update, and has not been available yet.
+    unproven: bool = False
+
+    # When such a version was first ready. A failure of one of its instances clears this.
+    came_up_ts: int | None = None
+
+    # When the other slot was last dropped. The next update reuses its entry names.
+    retired_ts: int | None = None
+
+    # The settings of the last update within one version that was rolled back, and the reason.
+    rejected_setups: dict[str, Setup] = {}
+    restart_error: str | None = None
+
+    # The pinned version, as last seen in the declaration.
+    pin: str | None = None
+
+    # Whether an instance was ever ready, so that a rollback is possible.
+    served: bool = False
     update: Update | None = None
-    preparing_ts: int | None = None  # the first version waits for its first commands; when they were tried last
-    preparing: int = 0  # which of the steps
+
+    # While a first version waits for its migrations: the time of the last attempt, the step, its job and the attempts.
+    preparing_ts: int | None = None
+    preparing: int = 0
     preparing_run: str | None = None
     preparing_tries: int = 0
-    failed: dict[str, Failure] = {}  # by version
-    dismissed_ts: int = 0  # when an operator settled for this version; earlier failures are no problem any more
-    auto_update: tuple[bool, int] | None = None  # None: as declared
+
+    # The versions that were rolled back. An operator has acknowledged the failures before `dismissed_ts`.
+    failed: dict[str, Failure] = {}
+    dismissed_ts: int = 0
+
+    # An operator's override of automatic updates, with its time.
+    auto_update: tuple[bool, int] | None = None
     overrides: dict[str, Override] = {}
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
     stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
@@ -305,15 +407,26 @@ class RoleState(_State, kw_only=True):
     migrated: dict[str, dict[str, int]] = {}  # command -> the `fills` of its last successful run
     cron: dict[str, Cron] = {}
     backups: dict[str, Cron] = {}  # by volume
-    removed: list[str] | None = None  # the versions it had when it was removed; any other one brings it back
-    hosts: list[str] = []  # the role's current and former nodes
-    renewed_ts: int = 0  # when the last node got a changed template
-    watch: Watch | None = None  # of the latest update
-    previous_watch: Watch | None = None  # it resumes if that update is undone
+
+    # The versions that the role had when it was removed. Any other version brings it back.
+    removed: list[str] | None = None
+
+    # The role's current and former nodes, and when one of them last got a changed template.
+    hosts: list[str] = []
+    renewed_ts: int = 0
+
+    # The watch of the latest update. The previous one resumes if that update is undone.
+    watch: Watch | None = None
+    previous_watch: Watch | None = None
     left_data: dict[str, LeftData] = {}  # by version
     data_check: DataCheck | None = None
     receipts: list[Receipt] = []  # oldest first
     clock_shift_ms: int = 0  # a copy of the cluster's
+
+    @property
+    def phase(self) -> Phase | None:
+        """Return the phase of the update, if there is one."""
+        return None if self.update is None else self.update.phase
 
     def used_stores(self) -> dict[str, list[Store]]:
         """Return what each daemon's servers were last seen to use, on whichever node."""
@@ -338,7 +451,9 @@ class RoleState(_State, kw_only=True):
 class Mode(_Fixed, frozen=True, kw_only=True):
     mode: Literal["active", "drain", "maintenance"]
     ts: int
-    until_ts: int | None = None  # of maintenance; the deadline of a drain
+
+    # When maintenance ends, or the deadline of a drain.
+    until_ts: int | None = None
     by: str = ""
     drained: bool = False
 
@@ -350,7 +465,9 @@ class Move(_Fixed, frozen=True, kw_only=True):
     daemon: str
     source: str
     target: str
-    target_count: int  # of the daemon's instances there, with the new one
+
+    # How many instances of the daemon the target has, including the new one.
+    target_count: int
     started_ts: int
 
 
@@ -375,7 +492,9 @@ class ClusterState(_State, kw_only=True):
     volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
     returning: list[str] = []  # nodes that are no longer dead, but cannot be given their instances back yet
     admitted: dict[str, int] = {}  # when a name left `forgotten`, so that merging an older schedule does not undo it
-    deleted_volumes: dict[str, int] = {}  # until one is created again: a copy that is left of it is stale
+
+    # A deleted volume is listed until it is created again, so that a leftover copy is known to be stale.
+    deleted_volumes: dict[str, int] = {}
     volume_operations: dict[str, Operation] = {}  # by id
     rebalancing: Rebalancing | None = None
     allowed_domains: dict[str, DomainAllowance] = {}

@@ -932,6 +932,7 @@ export type Update = {
   unready_entry?: string
   kept_because?: string
   awaits_fix?: boolean
+  phase?: string
 }
 
 export type VariableSource = {

@@ -26,7 +26,7 @@ from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot
-from manor.model.responses import Kind, NodeInfo, Problem, RoleInfo, Status
+from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
 from manor.model.views.backup_notices import backup_notices
 from manor.provision.clusters import QUICK_S, Host
 
@@ -178,16 +178,23 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
     for name, role in sorted(roles.items()):
         if role.version is None and role.declared_by == "release" and not role.wanted:
             continue  # removed
-        update = role.update
-        text = ""
-        if update is not None:
-            is_forward = update.direction == "forward"
-            text = f"{update.step or ''} to {update.to}" if is_forward else f"rolling back to {update.from_}"
+        text = "" if role.update is None else _describe_update(role.update)
         if role.maintenance_services:
             text = "; ".join(filter(None, [text, f"in maintenance: {', '.join(role.maintenance_services)}"]))
         rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
     is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())  # all in roles.yaml
     yield from plain(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
+
+
+def _describe_update(update: Update) -> str:
+    match update.phase:
+        case Phase.PROGRESSING:
+            text = f"{update.step or ''} to {update.to}"
+        case Phase.HOLDING | Phase.SWITCHED | Phase.MIGRATING:
+            text = f"{update.step or ''} to {update.to}, {update.phase}"
+        case Phase.REVERTING:
+            text = f"rolling back to {update.from_}"
+    return f"{text}, paused" if update.paused else text
 
 
 main = Command(

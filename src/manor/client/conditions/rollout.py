@@ -16,11 +16,16 @@ from manor.client.conditions.rollout_status import Progress, format_problems, is
 from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
-from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
+from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
 
-FIRST_RELEASE_WITHIN_S: Final = 180.0  # without progress, unless `up-timeout` is longer
-_EXPLAINED_AFTER_S: Final = 15.0  # a new volume or image often holds up a placement for a moment
-_BESIDE_SERVICES_AFTER_S: Final = 30.0  # the project's wait is then shown although a service's row shows one
+# A first release fails after this long without progress, unless `up-timeout` is longer.
+FIRST_RELEASE_WITHIN_S: Final = 180.0
+
+# An obstacle is explained only if it lasts: a new volume or image often holds up a placement for a moment.
+_EXPLAINED_AFTER_S: Final = 15.0
+
+# After this long, the project's wait is shown even if a service's row shows one too.
+_BESIDE_SERVICES_AFTER_S: Final = 30.0
 
 
 class Observation(msgspec.Struct, frozen=True):
@@ -135,7 +140,8 @@ class _Project:
             )
 
     def _note_progress(self, role: RoleInfo, seen: Observation, *, is_blocked: bool) -> None:
-        waits_for = None if self._services.failed_jobs(role) else role.waits_for  # it quotes each attempt's output
+        # The wait for a failed job quotes each attempt's output, so a change of it is no progress.
+        waits_for = None if self._services.failed_jobs(role) else role.waits_for
         stage = role.version, role.ready, waits_for, bool(role.update), is_blocked
         if stage not in self._stages:
             self._stages.add(stage)
@@ -154,7 +160,8 @@ class _Project:
             overtaken = Progress(f"{self.version}; an update to {role.destination} has started since", 100, done=True)
         elif self._has_begun and state.failure is None and role.rollback_to == self.version:
             overtaken = Progress("replaced", failure=f"the update to {self.version} is over, but {role.version} runs")
-        is_confirmed = self._was_overtaken  # one response may come from a node that is just rejoining
+        # It takes two responses in a row, because one may come from a node that is just rejoining.
+        is_confirmed = self._was_overtaken
         self._was_overtaken = overtaken is not None
         return overtaken if overtaken and is_confirmed else state
 
@@ -277,7 +284,7 @@ class _Project:
         """Return what was observed of a project whose update has failed."""
         update = role.update
         shortage = f"only {role.ready} of {role.wanted} instances are ready" if role.ready < role.wanted else ""
-        if update is not None and update.direction == "backward":
+        if update is not None and update.phase is Phase.REVERTING:
             wait = f"The rollback to {role.version} still waits for {update.waits_for or 'its instances'}"
             return f"{wait}, and {shortage}." if shortage else f"{wait}."
         if update is not None and update.to == self.version and update.overdue:

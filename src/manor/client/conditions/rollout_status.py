@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec import UNSET, Struct
 
-from manor.model.responses import Kind, Problem, RoleInfo
+from manor.model.responses import Kind, Phase, Problem, RoleInfo
 
 BLOCKING: Final = (Kind.ROLE_FROZEN, Kind.RENDER_FAILED, Kind.UNPLACEABLE, Kind.CRASH_LOOP)  # shown while waiting
 PROBLEMS_MAX: Final = 10
@@ -38,7 +38,8 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *,
         return Progress(f"waits for {role.waits_for}{trouble}")
     if missing and not role.wanted:
         return Progress("nothing to run", failure=f"nothing runs{missing}")
-    is_crashing = any(problem.kind == Kind.CRASH_LOOP for problem in problems)  # it may be ready between two crashes
+    # An instance in a crash loop may be ready between two crashes.
+    is_crashing = any(problem.kind == Kind.CRASH_LOOP for problem in problems)
     if role.ready < role.wanted or is_crashing or (not role.wanted and role.rollback_to is UNSET):
         return Progress(f"{role.ready} of {role.wanted} ready{trouble}", 100 * role.ready // max(1, role.wanted))
     if not role.wanted and any(job.schedule for job in role.jobs.values()):
@@ -50,14 +51,13 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *,
 def _find_failure(role: RoleInfo, version: str, option: str) -> Progress | None:
     update = role.update
     failed = role.failed_versions.get(version)
-    is_reverting = update is not None and update.direction == "backward" and update.from_ != version
-    if failed or is_reverting:
+    if failed or is_rolling_back(role, version):
         reason = (failed.reason if failed else update and update.reason) or "at an operator's request"
         return Progress("rolled back", failure=f"{version} was rolled back: {reason}")
     if update and update.paused and role.verdict and (role.verdict.version, role.verdict.outcome) == (version, "worse"):
         remedy = f"`manor rollback{option}` undoes it"
         return Progress("paused", failure=f"{version} was paused: {role.verdict.reason}; {remedy}")
-    if update and update.paused and update.reason and update.to == version:  # an operator's pause has no reason
+    if update and update.is_paused_by_failure and update.to == version:
         return Progress("paused", failure=f"{version} was paused: {update.reason}; see `manor status`")
     if update and update.to == version and isinstance(update.overdue, str) and update.overdue in role.given_up:
         return Progress("failed", failure=f"{version} does not serve: {update.overdue} {role.given_up[update.overdue]}")
@@ -74,7 +74,7 @@ def is_rolling_back(role: RoleInfo, version: str) -> bool:
     update = role.update
     if update is None:
         return False
-    if update.direction == "backward":
+    if update.phase is Phase.REVERTING:
         return update.from_ != version
     return update.from_ == version and version in role.failed_versions
 

@@ -13,7 +13,7 @@ from manor.client.conditions.settling import StateAges
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
-from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.responses import NodeInfo, Phase, RoleInfo
 from manor.model.schedule_parts import sandbox_of
 from manor.model.views.services import ServiceStatus
 
@@ -112,7 +112,7 @@ class ServicesSettled(msgspec.Struct):
             raise Unknown(f"the new count of {name}", text=text)
         running = [instance for instance in service.instances if not instance.exited]
         keys = {self._ages.observe_instance(view, instance, snapshot.now): instance.node for instance in running}
-        unproven = [node for key, node in keys.items() if not self._ages.has_stayed_up(key, snapshot.now)]
+        unavailable = [node for key, node in keys.items() if not self._ages.has_stayed_up(key, snapshot.now)]
         is_ready = name not in self.counts and 0 < service.wanted == service.ready
         if not (is_ready or service.state in SETTLED_STATES):
             nodes = changing_nodes(view, service)
@@ -123,7 +123,7 @@ class ServicesSettled(msgspec.Struct):
             return awaited_start(service, nodes)
         if name in self.counts and (service.manual_count == 0 or snapshot.waited_s < REPORTED_WITHIN_S):
             require_reports(view, unreported_nodes(view, self.project), f"{name} may still run there")
-        return Waiting(f"{name} to stay up", unproven) if unproven else None
+        return Waiting(f"{name} to stay up", unavailable) if unavailable else None
 
 
 def restarted(project: str, service: str, snapshot: ClusterSnapshot) -> Outcome[None]:
@@ -138,7 +138,7 @@ def restarted(project: str, service: str, snapshot: ClusterSnapshot) -> Outcome[
         if role.restart_error:
             return Failed(f"the restart was rolled back: {role.restart_error}; {logs}")
         return Done(None) if role.version else Failed(f"`{project}` was removed meanwhile; see `manor ps`")
-    if update.direction == "backward" or update.paused:
+    if update.phase is Phase.REVERTING or update.paused:
         return Failed(f"the restart was stopped: {update.reason or 'by an operator'}; {logs}, and `manor status`")
     if update.overdue == service and service in role.given_up:
         return Failed(f"{service} {role.given_up[service]}; `manor rollback -p {project}` ends the restart")

@@ -81,7 +81,7 @@ class Attempts:
     _failures: tuple[object, ...] = ()
     _failed_at: float = 0.0
     _blocked_since: float | None = None
-    _unproven: Collection[str] = ()
+    _unavailable: Collection[str] = ()
     _ages: StateAges = field(default_factory=StateAges)
 
     def observe(self, role: RoleInfo, failed_runs: Sequence[str], problems: Sequence[Problem], now: float) -> None:
@@ -93,7 +93,7 @@ class Attempts:
         if self._inherited is None:
             self._inherited = restarts if role.update else {}  # otherwise they are this very release's
             self._began_at = now
-        self._unproven = role.unproven
+        self._unavailable = role.unproven
         for daemon, restart_count in role.unproven.items():
             self._ages.observe(daemon, (restart_count, role.ready, role.wanted), now)
         is_refused = any(problem.kind in (Kind.RENDER_FAILED, Kind.ROLE_FROZEN) for problem in problems)
@@ -117,7 +117,7 @@ class Attempts:
         return self._failed_at - max(self._blocked_since, progressed_at) >= patience_s
 
     def has_stayed_up(self, now: float) -> bool:
-        return all(self._ages.has_stayed_up(daemon, now) for daemon in self._unproven)
+        return all(self._ages.has_stayed_up(daemon, now) for daemon in self._unavailable)
 
     def has_only_old_loops(self, role: RoleInfo, now: float) -> bool:
         """Return whether all is up, and nothing has crashed since the rollout began.

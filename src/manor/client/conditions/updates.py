@@ -17,8 +17,11 @@ from manor.model.versions import version_key
 from manor.model.views.migrations import pending_jobs
 from manor.model.views.services import role_state
 
-SEEN_WITHIN_S: Final = 10.0  # a schedule lists only the newest versions: then the scheduler itself has the last word
-UPDATE_WITHIN_S: Final = 1800.0  # of another deployment
+# A schedule lists only the newest versions. After this long the request is sent anyway, and the scheduler decides.
+SEEN_WITHIN_S: Final = 10.0
+
+# How long to wait for the update of another deployment.
+UPDATE_WITHIN_S: Final = 1800.0
 
 
 def release_listed(project: str, version: str, snapshot: ClusterSnapshot) -> Outcome[RoleInfo]:
@@ -45,7 +48,7 @@ def other_update_over(project: str, version: str, source: str | None, snapshot: 
     if role.update is None or role.update_target in (None, version) or role.update.awaits_fix:
         return Done(role)
     remedy = f"see `manor status`, or revert it with `manor rollback -p {project}`"
-    if role.update.paused or role.update.overdue:
+    if role.update.needs_operator:
         state = "is paused" if role.update.paused else "does not finish"
         return Failed(f"{failure}, because the update to {target} {state}; {remedy}")
     return Waiting(f"the update to {target} to finish", remedy=remedy, within_s=UPDATE_WITHIN_S, progress=target)

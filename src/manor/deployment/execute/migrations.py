@@ -33,7 +33,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
         except DeployFailed as refusal:
             if update is None:
                 return Failed(str(refusal))
-            if update.paused or update.overdue:
+            if update.needs_operator:
                 return Failed(f"{project}: its jobs wait for a stuck update; see `manor status`")
             return Waiting("the running update to finish", remedy="see `manor status`")
         return Done(None)

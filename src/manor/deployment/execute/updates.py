@@ -19,7 +19,7 @@ from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFaile
 from manor.delivery.progress import Display
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
-from manor.model.responses import RoleInfo, Update
+from manor.model.responses import Phase, RoleInfo, Update
 
 
 def begin(agent: Client, release: BuiltRelease, display: Display, allow_empty: Sequence[str] = ()) -> None:
@@ -105,7 +105,7 @@ def roll_back(agent: Client, role: str, version: str, update: Update | None, dis
     """Roll back with an older or custom scheduler, which has no `rollback` action."""
     if update is None:
         start_update(agent, role, version, display)
-    elif update.direction == "forward":
+    elif update.phase is not Phase.REVERTING:
         send_action(agent, role, action="revert")
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
-from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo, Severity
+from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
 from manor.model.schedule import found_at
 from manor.model.views.compose import is_compose_project
@@ -280,8 +280,8 @@ def _first_error(instances: Sequence[InstanceInfo]) -> str:
 def _rolled_back(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     """Yield a problem for an automatic rollback, until a later update succeeds. A manual one is no problem."""
     update = role.update
-    under_way = update.to if update is not None and update.direction == "backward" else None
-    if update is not None and update.direction == "forward" and update.rollback is True:
+    under_way = update.to if update is not None and update.phase is Phase.REVERTING else None
+    if update is not None and update.phase is not Phase.REVERTING and update.rollback is True:
         under_way = update.from_
     version = next(iter(role.versions), "")  # the best guess without the scheduler's state
     if (updated_at := snapshot.state_time(name, "version_ts")) is not None:
@@ -322,17 +322,16 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
         if not role.waits_for or role.wanted or since is None or snapshot.now - since < STUCK_AFTER_MS:
             return
         message = f"{role.version} has not started: it waits for {role.waits_for}"
-    elif update.paused and update.reason:
+    elif update.is_paused_by_failure:
         since = snapshot.state_time(name, "update", "paused_ts")
         message = f"the update to {update.to} was paused: {update.reason}"
     else:
         steps = (snapshot.state_time(name, "update", key) for key in ("started_ts", "step_ts", "goal_ts"))
         since = max(filter(None, steps), default=snapshot.now)
-        holds = any(snapshot.state_time(name, "update", key) for key in ("hold_ts", "switched_ts"))
-        is_intended = update.paused or (holds and update.direction == "forward")
+        is_intended = update.paused or update.phase in (Phase.HOLDING, Phase.SWITCHED)
         if is_intended or snapshot.now - since < STUCK_AFTER_MS:
             return
-        operation = f"update to {update.to}" if update.direction == "forward" else f"rollback to {update.from_}"
+        operation = f"rollback to {update.from_}" if update.phase is Phase.REVERTING else f"update to {update.to}"
         message = f"the {operation} makes no progress{f': it waits for {update.waits_for}' if update.waits_for else ''}"
     yield snapshot.problem(
         Kind.UPDATE_STUCK,

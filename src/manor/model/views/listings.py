@@ -13,9 +13,20 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.model import role_state
 from manor.model.documents import convert_leniently
 from manor.model.reports import Instance, Job, cannot_start
-from manor.model.responses import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, NodeMode, RoleInfo
+from manor.model.responses import (
+    CrashLoop,
+    InstanceInfo,
+    InstanceState,
+    JobInfo,
+    JobRun,
+    NodeInfo,
+    NodeMode,
+    RoleInfo,
+    Update,
+)
 from manor.model.schedule import count_of, entries, found_at
 from manor.model.schedule_parts import ScheduleData as ScheduleData
 from manor.model.views.cutover import find_cutovers
@@ -134,12 +145,13 @@ def describe_roles(
         roles[name] = replace(
             role,
             nodes=hosts[name],
+            update=role.update and _with_phase(role.update, found_at(schedule, "state", name, "update")),
             wanted=seen.scheduled + sum(role.unplaced.values()),
             ready=seen.ready,
             completed=seen.completed,
             given_up=role.given_up | seen.given_up,
             crash_loops=seen.crash_loops,
-            unproven=seen.unproven,
+            unproven=seen.unavailable,
             cutover=cutovers.get(name),
             failed=seen.failed,
             orphaned=seen.orphaned,
@@ -156,7 +168,7 @@ class _Observed(msgspec.Struct):
     completed: int = 0
     given_up: dict[str, str] = {}
     crash_loops: dict[str, CrashLoop] = {}
-    unproven: dict[str, int] = {}
+    unavailable: dict[str, int] = {}
     failed: dict[str, str | None] = {}
     orphaned: list[str] = []
     is_running: dict[str, bool] = {}  # of each command that has a reported run
@@ -183,7 +195,7 @@ class _Observed(msgspec.Struct):
                 restarts=loop.restarts + instance.restarts,
             )
         elif is_first_version and reported and (instance.restarts or not reported.listening):
-            self.unproven[instance.daemon] = self.unproven.get(instance.daemon, 0) + instance.restarts
+            self.unavailable[instance.daemon] = self.unavailable.get(instance.daemon, 0) + instance.restarts
 
     def add_run(self, command: str, id: str, job: Job, host: str, *, is_node_alive: bool) -> None:
         self.is_running[command] = self.is_running.get(command, False) or (job.ended is None and is_node_alive)
@@ -228,6 +240,14 @@ def _scheduled_role(part: Mapping[str, Any], verdict: object) -> RoleInfo:
     info = {key: found_at(part, "info", key) for key in ("title", "error")}
     version = None if part.get("version") is None else str(part["version"])
     return convert_leniently({**part, **info, "version": version, "verdict": verdict}, RoleInfo)
+
+
+def _with_phase(update: Update, stored: object) -> Update:
+    """Add the phase, unless the stored state is a custom scheduler's."""
+    try:
+        return replace(update, reported_phase=msgspec.convert(stored, role_state.Update).phase.value)
+    except msgspec.ValidationError:
+        return update
 
 
 def _rank(run: JobRun) -> tuple[int, bool]:
