@@ -2,7 +2,7 @@ import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
-import { gridOf, parseRange, rangeParams, SPANS, windowOf } from "../src/lib/time-range.ts"
+import { gridOf, parseRange, rangeParams, SPANS, windowOf } from "../src/api/time-range.ts"
 import { findIncidents, mostFailing, unsuspectedFor } from "../src/lib/incidents.ts"
 import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
@@ -10,7 +10,7 @@ import { bytes, count, duration, listed, percent, short, withUnit } from "../src
 import { readable } from "../src/lib/logs.ts"
 import { rates, rows } from "../src/lib/processes.ts"
 import { completions, placeAt, unitOf } from "../src/lib/promql.ts"
-import { extendGrid, type Grid } from "../src/lib/series.ts"
+import { extendGrid, type Grid } from "../src/api/series.ts"
 import { World } from "../dev/world.ts"
 
 test("graphs have a line per daemon, and per version during an update", () => {

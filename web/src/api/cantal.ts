@@ -1,6 +1,6 @@
 /** cantal's API: PromQL for the whole cluster, and the processes of one node. */
-import { extendGrid, type Grid, type Labels, type SeriesFound } from "../lib/series.ts"
-import { gridOf, isCoarse, type Steps, type TimeRange } from "../lib/time-range.ts"
+import { extendGrid, type Grid, type Labels, type SeriesFound } from "./series.ts"
+import { gridOf, isCoarse, type Steps, type TimeRange } from "./time-range.ts"
 import { read, request, type Resource } from "./http.ts"
 
 export type { Grid, Labels }

@@ -1,5 +1,5 @@
 /** verwalter's API: one function per route, typed by the generated `types.ts`. Times are milliseconds since 1970. */
-import { bounds, type TimeRange } from "../lib/time-range.ts"
+import { bounds, type TimeRange } from "./time-range.ts"
 import { post, read, request, withParams, type Params, type Resource } from "./http.ts"
 import type { ActionResult, Caller, Decisions, Responses } from "./types.ts"
 

@@ -1,7 +1,7 @@
 /** Filter controls whose state is in the URL, so that every view can be shared as a link. */
 import { useEffect, useState } from "preact/hooks"
 import { setParams } from "../lib/router.ts"
-import { rangeParams, SPANS, type Span, type TimeRange } from "../lib/time-range.ts"
+import { rangeParams, SPANS, type Span, type TimeRange } from "../api/time-range.ts"
 
 type SelectProps = { label: string; all?: string; value: string; options: string[]; choose: (value: string) => void }
 

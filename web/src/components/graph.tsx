@@ -6,7 +6,7 @@ import { range as rangeQuery, type Grid, type Labels } from "../api/cantal.ts"
 import { useLive } from "../api/polling.ts"
 import { tickLabel, time, withUnit, type Unit } from "../lib/format.ts"
 import { setParams } from "../lib/router.ts"
-import { isCoarse, rangeParams, type TimeRange } from "../lib/time-range.ts"
+import { isCoarse, rangeParams, type TimeRange } from "../api/time-range.ts"
 import { LoadError, Loading } from "./async.tsx"
 import { Markers, type Marker } from "./markers.tsx"
 

@@ -1,7 +1,7 @@
 /** The periods in which a project's requests failed, each with its release. */
 import { useState } from "preact/hooks"
 import { useLive } from "../api/polling.ts"
-import * as traffic from "../api/traffic.ts"
+import * as traffic from "../lib/traffic.ts"
 import type { ReleaseInfo } from "../api/types.ts"
 import { count, duration, listed, minuteTime, percent } from "../lib/format.ts"
 import {
@@ -15,7 +15,7 @@ import {
   type Served,
 } from "../lib/incidents.ts"
 import { linkHere } from "../lib/router.ts"
-import { MINUTE_MS, minuteParams, rangeParams, SPANS, type TimeRange } from "../lib/time-range.ts"
+import { MINUTE_MS, minuteParams, rangeParams, SPANS, type TimeRange } from "../api/time-range.ts"
 import { LoadError } from "./async.tsx"
 import { MissingData } from "./graph.tsx"
 import { ReleaseSummary } from "./release-details.tsx"

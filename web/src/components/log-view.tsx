@@ -6,7 +6,7 @@ import { useLive } from "../api/polling.ts"
 import { listed, plural, time } from "../lib/format.ts"
 import { LogFollower, readable, SERVER_ERRORS, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
 import { link } from "../lib/router.ts"
-import { rangeParams } from "../lib/time-range.ts"
+import { rangeParams } from "../api/time-range.ts"
 import { Async } from "./async.tsx"
 import { toned } from "./instance-blocks.tsx"
 

@@ -3,8 +3,8 @@ import type { Decision, ReleaseInfo } from "../api/types.ts"
 import { time } from "../lib/format.ts"
 import { runsOf } from "../lib/incidents.ts"
 import { link, linkHere } from "../lib/router.ts"
-import type { Grid } from "../lib/series.ts"
-import { minuteParams } from "../lib/time-range.ts"
+import type { Grid } from "../api/series.ts"
+import { minuteParams } from "../api/time-range.ts"
 
 const SLOTS = 30 // markers that are closer together share a line
 const LABEL_SHARE_PER_CHARACTER = 0.03 // of the narrowest graph's width

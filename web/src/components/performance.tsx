@@ -16,7 +16,7 @@ import {
 } from "../lib/graph-queries.ts"
 import { peakOf } from "../lib/incidents.ts"
 import { setParams } from "../lib/router.ts"
-import { gridOf, isCoarse, minuteParams, minutesOf, windowOf, type TimeRange } from "../lib/time-range.ts"
+import { gridOf, isCoarse, minuteParams, minutesOf, windowOf, type TimeRange } from "../api/time-range.ts"
 import { TimeRangePicker } from "./controls.tsx"
 import { Graph } from "./graph.tsx"
 import { decisionMarkers, releaseMarkers } from "./markers.tsx"

@@ -1,7 +1,7 @@
 /** Finds the periods in which requests failed, and the releases of a period. Times are in milliseconds. */
 import type { Period, ReleaseInfo } from "../api/types.ts"
-import type { Grid } from "./series.ts"
-import { MINUTE_MS } from "./time-range.ts"
+import type { Grid } from "../api/series.ts"
+import { MINUTE_MS } from "../api/time-range.ts"
 
 export type Interval = { from: number; to: number }
 

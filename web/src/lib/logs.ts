@@ -2,7 +2,7 @@
 import { RequestError, type Params } from "../api/http.ts"
 import type { OutputLine, OutputPage } from "../api/types.ts"
 import { accessLog, output } from "../api/verwalter.ts"
-import { bounds, type TimeRange } from "./time-range.ts"
+import { bounds, type TimeRange } from "../api/time-range.ts"
 
 export type LogQuery = {
   role: string

@@ -10,7 +10,7 @@ import { decisionMarkers } from "../components/markers.tsx"
 import { plural, withUnit } from "../lib/format.ts"
 import { completions, FUNCTIONS, placeAt, unitOf, type Place } from "../lib/promql.ts"
 import { link, setParams } from "../lib/router.ts"
-import { parseRange, type TimeRange } from "../lib/time-range.ts"
+import { parseRange, type TimeRange } from "../api/time-range.ts"
 
 const EXAMPLES: [string, string][] = [
   ["Busy cores of each node", `sum by (instance) (rate(node_cpu_seconds_total{mode!~"idle|iowait"}[10s]))`],

@@ -11,7 +11,7 @@ import { naturally } from "../lib/cluster.ts"
 import { differences, type Change } from "../lib/diff.ts"
 import { duration, listed, plural, short, time } from "../lib/format.ts"
 import { linkHere, setParams } from "../lib/router.ts"
-import { bounds, parseRange, rangeParams } from "../lib/time-range.ts"
+import { bounds, parseRange, rangeParams } from "../api/time-range.ts"
 
 export function HistoryPage({ params }: { params: URLSearchParams }) {
   const [role = "", host = "", text = "", idle] = ["role", "node", "text", "idle"].map((name) => params.get(name) ?? "")

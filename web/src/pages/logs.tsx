@@ -12,7 +12,7 @@ import { mayActOn } from "../lib/commands.ts"
 import { duration, time } from "../lib/format.ts"
 import { exportLog, readable, type LogQuery } from "../lib/logs.ts"
 import { setParams } from "../lib/router.ts"
-import { parseRange } from "../lib/time-range.ts"
+import { parseRange } from "../api/time-range.ts"
 
 export function LogsPage({ params }: { params: URLSearchParams }) {
   const showsOutput = params.get("of") !== "deployments"

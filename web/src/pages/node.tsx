@@ -13,7 +13,7 @@ import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
 import { ProblemList, useInstances } from "../components/problems.tsx"
 import { ProcessTable } from "../components/process-table.tsx"
 import { bytes, cores, duration, listed } from "../lib/format.ts"
-import { isCoarse, parseRange, windowOf, type TimeRange } from "../lib/time-range.ts"
+import { isCoarse, parseRange, windowOf, type TimeRange } from "../api/time-range.ts"
 
 export function NodePage({ params }: { params: URLSearchParams }) {
   const [name, range] = [params.get("name") ?? "", parseRange(params, "1 h")]

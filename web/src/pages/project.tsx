@@ -23,7 +23,7 @@ import { isRemoved, newerVersion } from "../lib/cluster.ts"
 import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
 import { listed } from "../lib/format.ts"
 import { go, link } from "../lib/router.ts"
-import { parseRange, parseTime } from "../lib/time-range.ts"
+import { parseRange, parseTime } from "../api/time-range.ts"
 import { RolePage } from "./role.tsx"
 
 type PageProps = { params: URLSearchParams }

@@ -14,7 +14,7 @@ import { LastRun, readyCount, RolloutProgress, WhyUnplaced } from "../components
 import { isRemoved, newerVersion, type Instance } from "../lib/cluster.ts"
 import { time } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
-import { parseRange } from "../lib/time-range.ts"
+import { parseRange } from "../api/time-range.ts"
 
 type Props = { name: string; role: RoleInfo; instances: Instance[] }
 

@@ -1,9 +1,9 @@
 /** A project's requests and server errors, as the ingress has counted them. */
-import { ingressCount } from "../lib/graph-queries.ts"
-import { ERROR_SHARE_MIN, type Interval, type Served } from "../lib/incidents.ts"
-import { minutesOf, resolve, type TimeRange } from "../lib/time-range.ts"
-import { fetchGrid, QUEUED_TIMEOUT_MS, type Grid } from "./cantal.ts"
-import type { Resource } from "./http.ts"
+import { ingressCount } from "./graph-queries.ts"
+import { ERROR_SHARE_MIN, type Interval, type Served } from "./incidents.ts"
+import { minutesOf, resolve, type TimeRange } from "../api/time-range.ts"
+import { fetchGrid, QUEUED_TIMEOUT_MS, type Grid } from "../api/cantal.ts"
+import type { Resource } from "../api/http.ts"
 
 const counts = (role: string, seconds: number, by = "") =>
   (["failed", "all"] as const).map((which) => `sum${by}(${ingressCount(role, seconds, which)})`)
