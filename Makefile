@@ -1,4 +1,4 @@
-# `make demo` and `make test` are the two commands to know; each target installs only what it needs (scripts/packages/).
+# `make help` lists the targets. Each installs only what it needs (scripts/packages/).
 ARGS ?=
 PYTEST_WORKERS ?= 4
 SEEDS ?= full
@@ -7,10 +7,15 @@ unexport PYTHONDONTWRITEBYTECODE
 
 PYTEST = .venv/bin/python -m pytest
 STAGES = .venv/bin/python -m tests.stages
+# A failure cancels what `make nightly` remembers of the stage. For pytest, tests/stages/results.py does that.
+OR_CANCEL_PASS = || { rm -rf .nightly/passed/make-$@; exit 1; }
 
-.PHONY: setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
+.PHONY: help setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs lock release
 setup:
 	@scripts/setup demo
+
+help:
+	@cat scripts/make-help.txt
 
 demo: deb docs/_build/index.html setup
 	.venv/bin/manor demo $(ARGS)
@@ -105,7 +110,7 @@ test-storage:
 
 chaos-storage:
 	@scripts/setup demo test
-	.venv/bin/python -m tests.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %) $(MINUTES:%=--minutes %)
+	.venv/bin/python -m tests.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %) $(MINUTES:%=--minutes %) $(OR_CANCEL_PASS)
 
 # Nodes of Debian unstable, and a client on conda-forge's newest Python
 FUTURE = /var/cache/manor-tests/future
@@ -117,7 +122,7 @@ test-future:
 # Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
 chaos:
 	@scripts/setup demo chaos
-	.venv/bin/python -m tests.chaos $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS)
+	.venv/bin/python -m tests.chaos $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS) $(OR_CANCEL_PASS)
 
 # Two minutes of them from a saved list, and a planted defect for each invariant
 test-chaos:
@@ -127,7 +132,7 @@ test-chaos:
 # Random operator commands on real nodes: SEED=, COMMANDS=, MINUTES=, MIX=data, or REPLAY=FILE. See docs/internals/sequences.md.
 sequences:
 	@scripts/setup demo test
-	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(MIX:%=--mix %) $(COMMANDS:%=--commands %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS)
+	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(MIX:%=--mix %) $(COMMANDS:%=--commands %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS) $(OR_CANCEL_PASS)
 
 # What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:
@@ -140,11 +145,11 @@ simulate: venv
 
 # The same simulations at a medium size, with new seeds: SEED=, MINUTES=
 simulate-random: venv
-	.venv/bin/python -m tests.stages.simulations $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(ARGS)
+	.venv/bin/python -m tests.stages.simulations $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(ARGS) $(OR_CANCEL_PASS)
 
 # SECONDS of CPU time for each TARGET; see `python -m tests.fuzz --help`
 fuzz: venv
-	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS)
+	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS) $(OR_CANCEL_PASS)
 
 # The packages that must work on macOS
 CLIENT = cli client model deployment provision compose packaging http trust config verwalter/ctl kernel/files.py

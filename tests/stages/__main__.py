@@ -17,12 +17,12 @@ import pytest
 
 from tests.stages.coverage import covering_tests, unlisted_paths
 from tests.stages.inputs import Checkout, list_files
-from tests.stages.results import OLDEST
+from tests.stages.results import DIRECTORY, OLDEST
 from tests.stages.selection import traits
 from tests.stages.table import BY_TARGET, STAGES, Schedule, home_of, is_below
 
 ROOT = Path(__file__).parents[2]
-RESULTS = ROOT / ".nightly"
+RESULTS = ROOT / DIRECTORY
 DIGEST = f"{shlex.quote(sys.executable)} -m tests.stages digest"
 # The longest tests take half an hour, so a night ends within three hours.
 NIGHT_MINUTES = 150
@@ -50,6 +50,8 @@ def main():
         case "nightly":
             until = round(time.time() + 60 * options.minutes)
             lines = nightly_commands(options.targets or STAGES, RESULTS, datetime.date.today())
+            if not options.targets:
+                lines.insert(sum(stage.schedule is Schedule.NIGHTLY for stage in STAGES), "--optional")
             run_stages("--resume", RESULTS, DIGEST, "--until", until, *lines, pytest_options=[f"--until={until}"])
         case "all":
             run_stages("--resume", RESULTS, DIGEST, "make lint", *map(command_of, STAGES))
@@ -62,8 +64,9 @@ def main():
 
 
 def stage_named(target):
-    if target not in BY_TARGET:
-        raise argparse.ArgumentTypeError(f"{target} is no stage; there are {', '.join(BY_TARGET)}")
+    targets = [stage.target for stage in STAGES if stage.schedule is not Schedule.CI]
+    if target not in targets:
+        raise argparse.ArgumentTypeError(f"{target} is no stage of a night; there are {', '.join(targets)}")
     return BY_TARGET[target]
 
 

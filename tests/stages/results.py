@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shutil
 import time
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 from tests.stages.inputs import Checkout
 from tests.stages.selection import keep_only, traits
 
+DIRECTORY = ".nightly"
 OLDEST = "oldest"  # in a stage's directory: a file that is as old as the stage's oldest result
 
 
@@ -22,6 +24,22 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     if config.option.results:
         config.pluginmanager.register(_Results(config))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    """Cancel the remembered passes of a test that fails, and those of its stages, however it was started."""
+    report = yield
+    if report.failed:
+        results = item.config.option.results or item.config.rootpath / DIRECTORY
+        for record in results.glob(f"*/{_record_name(item)}"):
+            record.write_text("")
+            shutil.rmtree(results / "passed" / f"make-{record.parent.name}", ignore_errors=True)
+    return report
+
+
+def _record_name(item):
+    return hashlib.sha256(item.nodeid.encode()).hexdigest()[:24]
 
 
 class _Results:
@@ -104,7 +122,7 @@ class _Results:
         return record.stat().st_mtime if record.exists() else 0
 
     def _record(self, item):
-        return self._directory / hashlib.sha256(item.nodeid.encode()).hexdigest()[:24]
+        return self._directory / _record_name(item)
 
     def _digest(self, item):
         inputs = self._inputs_of(item)

@@ -10,7 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 HEADER = "import pytest\nfrom checks import ran\n"
 FILES = {
-    ".gitignore": "*.log\nresults/\n__pycache__/\n",
+    ".gitignore": "*.log\nresults/\n.nightly/\n__pycache__/\n",
     "pytest.ini": "[pytest]\npythonpath = src\nfilterwarnings = ignore\n",
     "src/checks.py": "def ran(name):\n    with open('ran.log', 'a') as log: print(name, file=log)\n",
     "src/other.py": "",
@@ -38,12 +38,12 @@ def root(tmp_path):
     return tmp_path
 
 
-def run(root, *options, status=0):
+def run(root, *options, status=0, remember=("--results=results",)):
     """Return the names of the tests that ran."""
     (root / "ran.log").write_text("")
     plugins = ["-p", "tests.stages.results", "-p", "tests.stages.selection", "-p", "no:cacheprovider"]
     environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "STAGE_UNFINISHED": "unfinished.log"}
-    command = [sys.executable, "-P", "-m", "pytest", *plugins, "--results=results", *options]
+    command = [sys.executable, "-P", "-m", "pytest", *plugins, *remember, *options]
     done = subprocess.run(command, cwd=root, env=environment | {"PATH": os.environ["PATH"]}, capture_output=True)
     assert done.returncode == status, done.stdout + done.stderr
     return (root / "ran.log").read_text().split()
@@ -128,3 +128,15 @@ def test_a_test_that_needs_preparation_runs_only_in_its_stage(root):
 
     write(root, {"tests/a/test_misplaced.py": test})
     assert run(root, status=pytest.ExitCode.USAGE_ERROR) == []
+
+
+def test_a_failure_in_a_plain_run_cancels_the_remembered_passes(root):
+    source = f"{HEADER}import os\ndef test(): ran('flaky'); assert not os.path.exists('broken.log')\n"
+    write(root, {"tests/d/test_flaky.py": source, ".nightly/passed/make-test/digest": "ok"})
+    nightly = ("--results=.nightly", "--stage=test")
+    assert "flaky" in run(root, remember=nightly)
+    (root / "broken.log").touch()
+    run(root, remember=(), status=1)
+    (root / "broken.log").unlink()
+    assert not (root / ".nightly/passed/make-test").exists()
+    assert run(root, remember=nightly) == ["flaky"]

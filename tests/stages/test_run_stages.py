@@ -99,10 +99,23 @@ def test_a_resumed_run_repeats_only_what_has_not_passed_on_its_inputs(tmp_path):
 
 
 def test_a_stage_that_ran_out_of_time_has_not_passed(tmp_path):
-    stages = ('touch "$STAGE_UNFINISHED"', "true")
+    stages = ("--optional", 'touch "$STAGE_UNFINISHED"', "true")
     assert results(tmp_path, "--resume", "passed", "true", "--until", "0", *stages) == (0, ["later", "later", "ok"])
     assert results(tmp_path, "--resume", "passed", "true", *stages) == (0, ["partly", "ok", "ok"])
     assert results(tmp_path, "--status", "passed", "true", *stages) == (1, ["due", "ok"])
+
+
+def test_a_run_fails_if_a_fixed_stage_did_not_run_to_its_end(tmp_path):
+    resume = ("--resume", "passed", "true")
+    assert results(tmp_path, *resume, "--until", "0", "true", "--optional", ":") == (1, ["later", "later", "partly"])
+    assert results(tmp_path, *resume, 'touch "$STAGE_UNFINISHED"') == (1, ["partly", "partly"])
+
+
+def test_a_failure_with_another_seed_cancels_the_pass_of_that_stage(tmp_path):
+    stages = ("passed", "true", "test 1 = 1", "true")
+    assert results(tmp_path, "--resume", *stages)[0] == 0
+    assert results(tmp_path, "--resume", "passed", "true", "test 1 = 2")[0] == 1
+    assert results(tmp_path, "--status", *stages) == (1, ["due", "ok"])
 
 
 def test_a_stage_that_skipped_a_test_stays_due(tmp_path):

@@ -128,3 +128,10 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     assert "tests/delivery/test_restarts.py" not in covering("docs/glossary.md")
     assert covering() == set()
     assert coverage.unlisted_paths({"notes.txt", "docs/glossary.md", "web/index.html"}) == ["notes.txt"]
+
+
+def test_make_help_names_every_target():
+    shown = subprocess.check_output(["make", "--silent", "help"], cwd=ROOT, text=True)
+    declared = re.search(r"(?m)^\.PHONY: help (.*)", (ROOT / "Makefile").read_text())[1].split()
+    assert set(declared) - set(shown.split()) == set()
+    assert re.search(r"each night +(.*)", shown)[1].split() == targets(Schedule.NIGHTLY)
