@@ -6,7 +6,7 @@ import math
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, overload
 from urllib.parse import urlencode
 
 from manor.client import wait as waiting
@@ -48,6 +48,10 @@ class Connection:
         self._led_at = -math.inf
         self._schedule_hash = ""
 
+    @overload
+    def get(self, path: str, into: type[T]) -> T: ...
+    @overload
+    def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
         """Return a response that is neither older than MAX_AGE_S, nor than this connection's last change or wait."""
         expires_at, response = self._responses.get((path, into), (-math.inf, None))

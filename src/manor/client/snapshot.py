@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any, TypeVar, cast, overload
 from urllib.parse import quote
 
 import msgspec
@@ -18,16 +18,19 @@ from manor.client.wait import Unknown, retry
 from manor.http.client import Client, Refused
 from manor.model.responses import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
 from manor.model.rules.majority import describe_lost_majority
+from manor.model.schedule_parts import Schedule
 from manor.model.views.services import ClusterServices
+
+T = TypeVar("T")
 
 
 class NoLeader(Unknown):
     """The node that responds has no leader, so what it knows may be out of date."""
 
 
-def schedule_of(envelope: Mapping[str, Any]) -> Mapping[str, Any]:
+def schedule_of(envelope: Mapping[str, Any]) -> Schedule:
     """Return the schedule in a response of `/v1/schedule`."""
-    return envelope.get("schedule") or envelope.get("data") or {}
+    return Schedule(envelope.get("schedule") or envelope.get("data") or {})
 
 
 class ClusterView(ClusterServices, frozen=True):
@@ -59,12 +62,16 @@ class ClusterSnapshot:
 
         return cls(cast(Client, SimpleNamespace(get=fetch)), now, waited_s)
 
+    @overload
+    def get(self, path: str, into: type[T]) -> T: ...
+    @overload
+    def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
         if (path, into) not in self._responses:
             self._responses[path, into] = self._agent.get(path) if into is Any else self._agent.get(path, into)
         return self._responses[path, into]
 
-    def get_from(self, node: str, path: str, into: Any) -> Any:
+    def get_from(self, node: str, path: str, into: type[T]) -> T:
         """Return the response of another node, to which the queried one forwards the request."""
         self.forwarded_to = node
         response = self.get(f"{path}?node={quote(node)}", into)
@@ -75,8 +82,8 @@ class ClusterSnapshot:
     def view(self) -> ClusterView:
         return ClusterView(self.schedule, self.nodes)
 
-    @property
-    def schedule(self) -> Mapping[str, Any]:
+    @cached_property
+    def schedule(self) -> Schedule:
         return schedule_of(self._get_scheduled("/v1/schedule"))
 
     @cached_property

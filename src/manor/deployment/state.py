@@ -16,7 +16,7 @@ from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.role_state import Slot
-from manor.model.schedule_parts import role_parts, sandbox_of
+from manor.model.schedule_parts import Schedule, role_parts, sandbox_of
 from manor.volumes.pin import VolumePin, read_pins
 from manor.volumes.stores import Store
 
@@ -81,7 +81,7 @@ def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: Release
     except Refused as error:
         if error.status != 404 or role != RoleInfo():  # a new cluster has no schedule yet
             raise
-        schedule = {}
+        schedule = Schedule()
     version = role.destination
     release = ReleaseSpec.read(fetch_metadata(reads, project, version or _last_version(schedule, project, role)))
     nodes = {}

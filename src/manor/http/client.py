@@ -1,7 +1,7 @@
 """A blocking HTTP client for the cantal and verwalter APIs, with typed errors.
 
     agent = Client("http://127.0.0.1:8379", token=token)
-    nodes = agent.get("/v1/nodes")                    # decoded JSON; raises ClientError
+    status = agent.get("/v1/status", Status)          # decoded and validated; raises ClientError
     response = agent.ask("GET", "/v1/health")         # the raw response, whatever its status
 
 With `through`, requests are tunnelled over ssh to a machine's loopback interface, which protects tokens without TLS.
@@ -16,7 +16,7 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from urllib.parse import urlsplit
 
 import msgspec
@@ -35,6 +35,8 @@ CONNECT_WITHIN_S: Final = 5.0
 ANSWER_WITHIN_S: Final = 30.0
 ACTION_WITHIN_S: Final = 160.0  # verwalter holds an action for up to 140 s, and a node that forwards it for 150 s
 ANSWER_BYTES_MAX: Final = 64 << 20
+
+T = TypeVar("T")
 
 
 class ClientError(ManorError):
@@ -153,7 +155,12 @@ class Client:
             connection.auto_open = 0  # reconnecting would bypass the tunnel
             yield replace(self, connection=connection)
 
+    @overload
+    def get(self, path: str, into: type[T]) -> T: ...
+    @overload
+    def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
+        """Return the response as the type `into`, or as plain JSON without one. Raises ClientError."""
         return self.decoded("GET", path, self._read(path), into)
 
     def _read(self, path: str) -> Answer:
@@ -168,6 +175,12 @@ class Client:
                 raise
         return self.ask("GET", path)
 
+    @overload
+    def send(self, method: str, path: str, body: Any, into: type[T]) -> T: ...
+    @overload
+    def send(self, method: str, path: str, body: Any = None, *, into: type[T]) -> T: ...
+    @overload
+    def send(self, method: str, path: str, body: Any = None, into: Any = ...) -> Any: ...
     def send(self, method: str, path: str, body: Any = None, into: Any = Any) -> Any:
         return self.decoded(method, path, self.ask(method, path, body), into)
 
@@ -178,6 +191,10 @@ class Client:
         """
         return replace(self, answer_within_s=self.action_within_s).send("POST", "/v1/action", action)
 
+    @overload
+    def decoded(self, method: str, path: str, answer: Answer, into: type[T]) -> T: ...
+    @overload
+    def decoded(self, method: str, path: str, answer: Answer, into: Any = ...) -> Any: ...
     def decoded(self, method: str, path: str, answer: Answer, into: Any = Any) -> Any:
         """Decode a response's JSON body (None if empty). Raises ClientError for an error status."""
         self.check(method, path, answer)

@@ -1,19 +1,32 @@
-"""Typed readers of a schedule's parts.
+"""The typed schedule that all readers use, and the structs of its parts.
 
 A schedule is stored, hashed and passed on as plain JSON, so that whatever a newer or custom scheduler wrote survives.
-These structs are only read from it: they ignore unknown fields, and a value of an unexpected type counts as absent.
-`role_state.py` has the built-in scheduler's `state`, and `ingress/routes.py` reads the routes.
+`Schedule` is built where that JSON arrives. It decodes a part when it is first read, and keeps the result, so a reader
+of one role does not pay for a thousand nodes.
+
+Unknown fields are ignored, and a value of an unexpected type counts as absent. The exceptions are the parts that say
+where data is and what uses it: there, "absent" would permit a deletion, so they raise msgspec.ValidationError.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import contextlib
+from collections import defaultdict
+from collections.abc import Mapping, Sequence, Set
+from functools import cached_property
 from typing import Any, TypeVar
 
+import msgspec
 from msgspec import Struct
 
+from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.documents import convert_leniently
-from manor.model.schedule import found_at
+from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.responses import RoleInfo
+from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
+from manor.model.schedule import count_of, entries, found_at
+from manor.volumes.operation import Operation
+from manor.volumes.pin import VolumePin
 
 S = TypeVar("S", bound=Struct)
 ScheduleData = Mapping[str, Any]
@@ -36,6 +49,13 @@ class BackupCommand(Struct, frozen=True, kw_only=True):
     command: list[str]
 
 
+class RestoreCommand(Struct, frozen=True, kw_only=True):
+    """A command that loads a volume's dump, and the daemons in which it can run."""
+
+    daemons: list[str] = []
+    command: list[str] = []
+
+
 class RolePart(Struct, frozen=True, kw_only=True):
     """A role's entry in `roles`. A removed role keeps one, without a version."""
 
@@ -50,6 +70,11 @@ class RolePart(Struct, frozen=True, kw_only=True):
     unmigrated_volumes: list[str] = []
     volume_options: dict[str, DeclaredVolume] = {}
     backup_commands: dict[str, BackupCommand] = {}  # by volume
+    backup_restores: dict[str, RestoreCommand] = {}  # by volume
+    no_backup: list[str] = []
+    volumes: dict[str, str] = {}  # name -> node
+    unplaced: dict[str, int] = {}  # by daemon
+    maintenance_services: list[str] = []
 
     @property
     def is_deployed(self) -> bool:
@@ -79,6 +104,164 @@ class NetworkPart(Struct, frozen=True, kw_only=True):
     confirmed_generation: int = 0
     services: dict[str, ServicePart] = {}  # by `ROLE/DAEMON`
     errors: dict[str, str] = {}  # service -> why it is not served as declared
+
+
+class Placement(Struct, frozen=True, gc=False):
+    """A lithos entry on one node: `count` instances of one version of a daemon."""
+
+    role: str
+    host: str
+    process: str
+    daemon: str
+    version: str
+    count: int
+
+
+class _Endpoint(Struct, frozen=True):
+    node: str = ""
+    ready: bool = False
+
+
+class Schedule(dict[str, Any]):
+    """The leader's decisions. Readers share the decoded parts, and must not modify them.
+
+    `Schedule()` stands for a cluster that has none yet, and is false.
+    """
+
+    def __init__(self, document: Mapping[str, Any] = {}) -> None:
+        super().__init__(document)
+        self._states: dict[str, RoleState | None] = {}
+
+    def _table(self, *path: str) -> Mapping[str, Any]:
+        part = found_at(self, *path)
+        return part if isinstance(part, Mapping) else {}
+
+    # Roles.
+
+    @cached_property
+    def roles(self) -> Mapping[str, RolePart]:
+        return {name: _read(part, RolePart) for name, part in self._table("roles").items()}
+
+    def role(self, name: str) -> RolePart:
+        """Return a role's part. That of an unknown role is empty."""
+        return self.roles.get(name) or RolePart()
+
+    def sandbox_of(self, role: str) -> str:
+        return self.role(role).sandbox or role
+
+    def is_supervised(self, role: str) -> bool:
+        """Return whether lithos runs the role's instances. A role opts out with a `sandbox` of null."""
+        return self._table("roles", role).get("sandbox", role) is not None
+
+    def project_of(self, role: str) -> ProjectSection | None:
+        """Return the Compose project that the role's running release was compiled from."""
+        return read_project_section(found_at(self, "roles", role, "info", PROJECT_KEY))
+
+    def info_of(self, role: str) -> RoleInfo:
+        """Return the scheduler's share of a role's summary. The rest comes from the nodes' reports."""
+        part = self._table("roles", role)
+        info = {key: found_at(part, "info", key) for key in ("title", "error")}
+        version = None if part.get("version") is None else str(part["version"])
+        verdict = found_at(self, "state", role, "watch", "verdict")
+        return convert_leniently({**part, **info, "version": version, "verdict": verdict}, RoleInfo)
+
+    # Nodes.
+
+    @cached_property
+    def placements(self) -> Sequence[Placement]:
+        """All lithos entries, sorted by node, role and name."""
+        placements = []
+        for role, host, process, entry in entries(self):
+            daemon = str(entry.get("daemon") or process)
+            version = str(entry.get("version") or found_at(self, "roles", role, "version") or "")
+            placements.append(Placement(role, host, process, daemon, version, count_of(entry)))
+        return placements
+
+    @cached_property
+    def hosts(self) -> Mapping[str, Sequence[str]]:
+        """The nodes that render each role, with or without instances."""
+        hosts = defaultdict(list)
+        for host in sorted(self._table("nodes")):
+            for role in self._table("nodes", host, "roles"):
+                hosts[role].append(host)
+        return dict(hosts)
+
+    def commands_on(self, host: str, role: str) -> list[str]:
+        return list(self._table("nodes", host, "roles", role, "commands"))
+
+    def ready_hosts(self, role: str, daemon: str) -> set[str]:
+        """Return the nodes on which the leader knows of a ready instance."""
+        listed = found_at(self, "instances", role, daemon)
+        endpoints = [_read(endpoint, _Endpoint) for endpoint in listed] if isinstance(listed, list) else []
+        return {endpoint.node for endpoint in endpoints if endpoint.ready}
+
+    # The built-in scheduler's state.
+
+    def state_of(self, role: str) -> RoleState | None:
+        """Return a role's state; None with a custom scheduler, or if any of it cannot be read."""
+        if role not in self._states:
+            try:
+                self._states[role] = msgspec.convert(found_at(self, "state", role), RoleState)
+            except msgspec.ValidationError:
+                self._states[role] = None
+        return self._states[role]
+
+    def partial_state_of(self, role: str) -> RoleState:
+        """Return the readable fields of a role's state. The others are empty, as all are with a custom scheduler."""
+        if (state := self.state_of(role)) is not None:
+            return state
+        readable = {"version": "", "version_ts": 0, "slots": {}}
+        for name, value in self._table("state", role).items():
+            with contextlib.suppress(msgspec.ValidationError):
+                msgspec.convert({**readable, name: value}, RoleState)
+                readable[name] = value
+        return msgspec.convert(readable, RoleState)
+
+    def slots_of(self, role: str) -> Mapping[str, Slot]:
+        """Return the versions that a role runs, with the volumes that they mount. Raises msgspec.ValidationError."""
+        return msgspec.convert(found_at(self, "state", role, "slots") or {}, dict[str, Slot])
+
+    @cached_property
+    def cluster(self) -> ClusterState:
+        """The readable entries of the cluster-wide state."""
+        return cluster_state(self)
+
+    # Volumes, by `SANDBOX/NAME`.
+
+    @cached_property
+    def pins(self) -> Mapping[str, VolumePin]:
+        """The node and the state of each volume. Raises msgspec.ValidationError."""
+        return msgspec.convert(found_at(self, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+
+    @cached_property
+    def operations(self) -> Mapping[str, Operation]:
+        """The moves, restores, loads and saves, by id. Raises msgspec.ValidationError."""
+        return msgspec.convert(found_at(self, "state", "_cluster", "volume_operations") or {}, dict[str, Operation])
+
+    @cached_property
+    def excluded_volumes(self) -> Set[str]:
+        """The volumes that roles list in `no-backup`, or did while they mounted them."""
+        excluded = {f"{role.sandbox}/{name}" for role in self.roles.values() for name in role.no_backup}
+        with contextlib.suppress(msgspec.ValidationError):
+            excluded.update(key for key, pin in self.pins.items() if pin.no_backup)
+        return excluded
+
+    # Traffic.
+
+    @cached_property
+    def network(self) -> NetworkPart:
+        return convert_leniently(self._table("network"), NetworkPart)
+
+    @cached_property
+    def routes(self) -> Sequence[Route]:
+        """The granted routes."""
+        return scheduled_routes(self)
+
+    @property
+    def allowed_domains(self) -> dict[str, str]:
+        """The role that may serve each exact domain below another role's wildcard."""
+        allowances = self.cluster.allowed_domains
+        return {domain: allowance.role for domain, allowance in allowances.items() if allowance.role is not None}
 
 
 def role_part(schedule: ScheduleData, name: str) -> RolePart:
