@@ -15,14 +15,13 @@ from manor import cli
 from manor.cli.project import ProjectSelection
 from manor.cli.services import cp
 from manor.compose.local.background import BackgroundRun, LocalService, RunState
+from manor.compose.records import recorded_external_volumes
 from manor.config.errors import ManorError
-from manor.deployment.assemble.external_volumes import external_volumes_after
 from manor.deployment.plan.review import describe_manual_counts
 from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
-from manor.model.release import ReleaseSpec
 from manor.model.reports import CommandContainer
 from manor.model.responses import Leader, NodeInfo, Status
 from manor.model.role_state import Setup
@@ -198,7 +197,7 @@ def test_down_deletes_volumes_only_for_the_typed_name_and_never_an_external_one(
     with open(tmp_path / "compose.yaml", "a") as file:
         file.write("  db: {image: db, volumes: ['rows:/rows']}\nvolumes: {rows: {external: true, name: data}}\n")
     assert manor("down -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")
-    external = external_volumes_after(ProjectSelection().compose, ReleaseSpec())
+    external = recorded_external_volumes(ProjectSelection().compose, ())
     manor.responses["/v1/delivery/base/shop/v3"]["release"]["external_volumes"] = external
     monkeypatch.chdir("/")
     assert manor("down -p shop -v --dry-run") == (0, "would stop all of shop on the cluster `live`\n")

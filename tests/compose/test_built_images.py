@@ -3,28 +3,26 @@
 import os
 import shutil
 import subprocess
-from dataclasses import replace
 from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from manor.delivery.progress import QuietDisplay
-from manor.delivery.project_section import ProjectSection
 from manor.deployment.assemble.build_images import build as build_images
 from manor.deployment.assemble.executables import require_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.shipped_notices import record_file_counts, review_shipped_files
-from manor.deployment.assemble.start_times import record_base_images
+from manor.deployment.assemble.shipped_notices import review_shipped_files
 from manor.deployment.assemble.unknown_accounts import require_accounts
-from manor.deployment.assemble.volume_notices import describe_volumes, record_seeds
-from manor.deployment.file_times import image_times, mounted_paths
+from manor.deployment.assemble.volume_notices import describe_volumes
+from manor.deployment.file_times import image_times
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
 from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
+from tests.compose.unbuilt_release import finished
 from tests.vagga.conftest import project, tiny  # noqa: F401 (fixtures)
 from tests.vagga.oci_images import layer, write_layout
 
@@ -47,12 +45,8 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
         project.out("_build", "--layered", "--force", "shop-web")
-        release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-        mounted = mounted_paths(compiled.native.containers["shop-web"]["setup"], project.root)
-        section = ProjectSection(name="shop", kind="compose", mounts=compiled.native.sources.records())
-        spec = msgspec.structs.replace(release.spec, project=section)
-        release = replace(release, spec=spec, mounted={release.image_name: mounted})
-        release = record_seeds(record_file_counts(release, compiled.native.sources))
+        release = finished(compiled)
+        mounted = release.mounted[release.image_name]
         (shared,) = release.layers()
         times = release.times_of(shared) | image_times(release.root_of(release.image_name), mounted)
         assert (times[b".manor/mounts/0/index.html"], times[b"static/site.css"]) == (page_time, 0)
@@ -145,9 +139,10 @@ def test_a_changed_setting_keeps_the_base_image(project, monkeypatch, flags):  #
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
         project.out("_build", *flags, "shop-web")
-        release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-        assert record_base_images(release, release.spec).spec.daemons["web"].base_image is None
-        return record_base_images(release, ReleaseSpec()).metadata["daemons"]["web"]
+        release = finished(compiled)
+        older = release.spec.map_services(lambda _, record: msgspec.structs.replace(record, base_image=None))
+        assert finished(compiled, running=older).metadata == older.document
+        return release.metadata["daemons"]["web"]
 
     first, changed, upgraded = build(b"16", "right"), build(b"16", "wrong"), build(b"17", "wrong")
     assert first["image"] != changed["image"]

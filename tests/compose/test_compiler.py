@@ -8,9 +8,9 @@ import pyrage
 import pytest
 
 from manor.compose import keys, support
-from manor.compose.compiler import compile_project, explain_finding
+from manor.compose.compiler import compile_release, explain_finding
 from manor.compose.encryption import Encryptor
-from manor.compose.orphans import describe_orphans, find_orphans, keep_orphans, volume_conflicts
+from manor.compose.orphans import describe_orphans, find_orphans, volume_conflicts, with_orphans
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
@@ -23,6 +23,7 @@ from manor.lithos.process_config import ContainerConfig, InstanceName, ProcessEn
 from manor.lithos.validation.resolve import resolve_instance
 from manor.model.declaration import Role
 from manor.model.ingress.routes import declared_routes, grant
+from manor.model.release import ReleaseSpec
 from manor.vagga.project.loader import Config
 from tests.docs.pages import DOCS
 
@@ -40,11 +41,11 @@ class Compiled:
         diagnostics = Diagnostics()
         project = load_project(directory, {"KEY": "hunter2"}, Selection(name="shop", scheduled=True), diagnostics)
         self.project = project
-        self.native = compile_project(project, Target(**target), diagnostics)
+        self.native = compile_release(project, Target(**target), diagnostics)
         self.warnings = "\n".join(map(str, diagnostics.warnings))
         self.files = self.native.files("default")
         self.containers = load(self.files["vagga.yaml"].encode(), "vagga.yaml", Config, VAGGA).value.containers
-        self.role = self.native.release["role"]
+        self.role = self.native.spec.document["role"]
 
     def config(self, service):
         text = self.containers[f"shop-{service}"].setup[-1].files["/config/service.yaml"]
@@ -193,14 +194,14 @@ def test_a_parallelism_of_zero_means_all_at_once(directory, other, batch):
     ],
 )
 def test_batches_follow_without_a_delay_only_if_readiness_is_checked(directory, options, expected):
-    release = Compiled(directory, f"services: {{a: {{image: x, scale: 3, {options}}}}}").native.release
+    release = Compiled(directory, f"services: {{a: {{image: x, scale: 3, {options}}}}}").native.spec.document
     assert release["daemons"]["a"].get("min_age_once", False) is expected
     assert release["daemons"]["a"].get("start_ahead", False) is expected
 
 
 def test_parallelism_limits_the_extra_instances(directory):
     text = "services: {a: {image: x, scale: 3, expose: [80], deploy: {update_config: {parallelism: 1}}}}"
-    assert "start_ahead" not in Compiled(directory, text).native.release["daemons"]["a"]
+    assert "start_ahead" not in Compiled(directory, text).native.spec.document["daemons"]["a"]
 
 
 def test_taken_ports_and_domains_are_reported_with_their_lines_and_all_other_errors(directory):
@@ -235,12 +236,13 @@ def test_arguments_stay_text(directory):
 
 
 def test_a_removed_service_stays_and_keeps_its_volume_to_itself():
-    old = {"image": "db.1", "named_volumes": ["data"]}
+    old = {"image": "db.1", "named_volumes": ["data"], "of_a_newer_manor": 1}
     current = {"daemons": {"db": old}, "commands": {"once": {}}, "role": {"commands": {"once": {}}}}
     release = {"daemons": {"pg": old | {"image": "pg.1"}}, "commands": {}, "role": {"daemons": {}}}
+    release, current = ReleaseSpec.read(release), ReleaseSpec.read(current)
     orphans = find_orphans(release, current)
-    keep_orphans(release, current, orphans)
-    assert (orphans, release["daemons"]["db"]) == ({"db": "daemons"}, old)
+    release = with_orphans(release, current, orphans)
+    assert (orphans, release.document["daemons"]["db"]) == ({"db": "daemons"}, old)
     assert "share the volume `data`" in next(volume_conflicts(release, current, orphans))
 
 
@@ -328,7 +330,7 @@ volumes:
 def test_a_dependency_with_a_hook_is_awaited_until_it_is_ready(directory):
     hooked = "{build: ., post_start: [{command: seed}]}"
     text = f"services: {{db: {hooked}, cache: {{build: .}}, web: {{build: ., depends_on: [db, cache]}}}}"
-    assert Compiled(directory, text).native.release["daemons"]["web"]["after_started"] == ["cache"]
+    assert Compiled(directory, text).native.spec.document["daemons"]["web"]["after_started"] == ["cache"]
 
 
 def test_a_service_of_another_profile_is_still_in_the_file(directory):

@@ -4,11 +4,11 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
+from manor.deployment.assemble.databases import find_start_first_databases, review_dumps
 from manor.deployment.release import DeployFailed
 from manor.volumes.hazards import find_hazards
 from manor.volumes.stores import Store
-from tests.compose.unbuilt_release import release_with
+from tests.compose.unbuilt_release import release_with, with_databases
 from tests.volumes.test_hazards import release as with_mounts
 
 COMPOSE = "services:\n  db: {image: x, environment: {PGDATA: /data/pg}}\n  web: {image: x}\n"
@@ -29,10 +29,7 @@ def build(directory, declared, text=COMPOSE, has_scripts=False, **fields):
 
 
 def review(directory, declared, **options):
-    """Return the daemons' options afterwards, and the warnings."""
-    warnings = []
-    release = limit_databases(*build(directory, declared, **options), warnings.append)
-    return release.metadata["role"]["daemons"], warnings
+    return find_start_first_databases(*build(directory, declared, **options))
 
 
 @pytest.mark.parametrize(("new", "is_hazard"), [("/data/pg15", True), ("/elsewhere", True), ("/data/./pg/", False)])
@@ -40,7 +37,7 @@ def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
     def metadata(directory):
         text = COMPOSE.replace("/data/pg", directory)
         mounts = {"named_volumes": ["a"], "volume_mounts": {"/data": {"volume": "a"}}}
-        return record_databases(*build(tmp_path, {"db": {}}, text, has_scripts=True, **mounts)).metadata
+        return with_databases(*build(tmp_path, {"db": {}}, text, has_scripts=True, **mounts)).document
 
     found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
     expected = f"`db` would load its database from {new} instead of `pg` in the volume `a`, which has its current data"
@@ -87,7 +84,7 @@ def test_a_release_records_the_file_that_redis_loads(tmp_path, arguments, settin
         f"executable: /bin/redis-server\narguments: [{arguments}]\nworkdir: /data\n"
         "volumes: {/data: !Volume {name: a}, /etc/redis.conf: !ImagePath /mounted}"
     )
-    mount = record_databases(project, release).metadata["daemons"]["db"]["volume_mounts"]["/data"]
+    mount = with_databases(project, release).document["daemons"]["db"]["volume_mounts"]["/data"]
     assert mount.get("databases") == loaded
 
 
@@ -100,9 +97,9 @@ def test_a_dump_of_a_part_of_a_volume_is_announced(subpath, warnings):
 
 def test_only_the_database_loses_start_first(tmp_path):
     declared = {"db": {"update-order": "start-first"}, "web": {"update-order": "start-first", "instances": "3"}}
-    declared, (warning,) = review(tmp_path, declared)
+    ((name, warning),) = review(tmp_path, declared).items()
     assert "compose.yaml:2:3: warning: `db` stops before its successor starts" in warning
-    assert declared == {"db": {}, "web": {"update-order": "start-first", "instances": "3"}}
+    assert name == "db"
 
 
 @pytest.mark.parametrize("instances", ["2", {"autoscale": {"min": "1", "max": "3"}}])
@@ -113,13 +110,13 @@ def test_replicas_of_a_database_are_refused(tmp_path, instances):
 
 def test_nothing_is_refused_for_what_a_script_might_start(tmp_path):
     declared = {"db": {"instances": "2", "update-order": "start-first"}}
-    assert review(tmp_path, declared, has_scripts=True) == (declared, [])
+    assert review(tmp_path, declared, has_scripts=True) == {}
 
 
 @pytest.mark.parametrize("instances", ["1", {"per-node": "1"}])
 def test_one_database_on_a_node_is_left_alone(tmp_path, instances):
     declared = {"db": {"instances": instances}}
-    assert review(tmp_path, declared) == (declared, [])
+    assert review(tmp_path, declared) == {}
 
 
 def test_an_image_on_a_node_is_read_there_in_a_few_requests(tmp_path):
@@ -135,5 +132,5 @@ def test_an_image_on_a_node_is_read_there_in_a_few_requests(tmp_path):
         requests.append(set(paths))
         return {path: on_node[path] for path in paths if path in on_node}
 
-    mount = record_databases(project, release, read_files).metadata["daemons"]["db"]["volume_mounts"]["/data"]
+    mount = with_databases(project, release, read_files).document["daemons"]["db"]["volume_mounts"]["/data"]
     assert (mount["databases"], len(requests)) == (["/data/appendonlydir"], 2)

@@ -100,7 +100,7 @@ def test_a_missing_read_only_directory_is_empty_where_docker_would_create_it(tmp
     for mount in ("{type: bind, source: ./plugins, target: /p, read_only: true}", "'./Caddyfile:/Caddyfile:ro'"):
         with pytest.raises(ConfigError, match="does not exist"):
             compiled(mount)
-    assert short.native.release["daemons"]["app"]["empty_mounts"] == ["/plugins"]
+    assert short.native.spec.document["daemons"]["app"]["empty_mounts"] == ["/plugins"]
     assert "is empty" in compiled("'./conf.d:/plugins:ro'", empty_mounts={"app": ["/plugins"]}).warnings
     with pytest.raises(ConfigError, match="dist does not exist"):
         compiled("'./dist:/www:ro'", empty_mounts={"app": []})

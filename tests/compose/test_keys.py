@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from manor.compose.compiler import compile_project
+from manor.compose.compiler import compile_release
 from manor.compose.keys import KEYS, Treatment
 from manor.compose.parser import schema
 from manor.compose.parser.loader import Selection, load_project
@@ -183,7 +183,7 @@ def outcome_of_text(directory, text):
         return None
     deployed = None
     with suppress(ConfigError):
-        files = compile_project(parsed, Target(encrypt=lambda _, value: value.hex()), diagnostics).files("default")
+        files = compile_release(parsed, Target(encrypt=lambda _, value: value.hex()), diagnostics).files("default")
         deployed = files, [tag_period(Service(name, parsed, diagnostics)) for name in parsed.spec.services]
     return deployed, [problem.text for problem in (*diagnostics.errors, *diagnostics.warnings)]
 

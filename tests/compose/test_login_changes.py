@@ -7,14 +7,13 @@ from manor.cli.projects.password_check import check_passwords
 from manor.client.connection import Connection
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.assemble.databases import record_databases
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.session import Session
 from manor.deployment.state import ProjectState
-from tests.compose.unbuilt_release import release_with
+from tests.compose.unbuilt_release import release_with, with_databases
 
 AGE = "-----BEGIN AGE ENCRYPTED FILE-----\\n{}\\n-----END AGE ENCRYPTED FILE-----\\n"
 
@@ -45,7 +44,7 @@ def release(tmp_path):
             "encrypted": {f"of {text}": ciphertext(text) for text in (value, password)},
         }
         built = release_with(document, tmp_path / "image")
-        return (record_databases(project, built) if is_recorded else built).spec
+        return with_databases(project, built) if is_recorded else built.spec
 
     return build
 

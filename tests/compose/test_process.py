@@ -6,11 +6,13 @@ from msgspec.structs import replace
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.compose.records import hostname_record
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError
 from manor.config.loader import load
-from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
-from manor.deployment.assemble.start_times import extend_up_timeout, limit_patience
+from manor.deployment.assemble.finish import finish_native
+from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames
+from manor.deployment.assemble.start_times import up_timeout
 from manor.lithos.process_config import ContainerConfig
 from manor.model.release import ReleaseSpec
 from manor.model.responses import InstanceInfo, RoleInfo
@@ -128,8 +130,7 @@ def test_an_update_has_time_for_the_checks_of_an_image(directory):
     metadata = yaml.safe_load(
         "{daemons: {app: {image: i, config: /config/app.yaml}}, role: {update: {up-timeout: '120'}}}"
     )
-    release = extend_up_timeout(release_with(metadata, directory / "image"))
-    assert release.metadata["role"]["update"]["up-timeout"] == "660"
+    assert up_timeout(release_with(metadata, directory / "image")) == "660"
 
 
 def test_a_host_name_that_earlier_releases_took_is_only_ignored(directory):
@@ -152,7 +153,7 @@ def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(d
         (directory / f"config/{name}.yaml").write_text(text)
         daemons[name] = {"image": "i", "config": f"/config/{name}.yaml", "patient": True}
     daemons["native"] = {"image": "i", "config": "/config/db.yaml"}
-    daemons = limit_patience(release_with({"daemons": daemons}, directory)).metadata["daemons"]
+    daemons = finish_native(release_with({"daemons": daemons}, directory)).metadata["daemons"]
     assert (daemons["db"]["patient"], daemons["nginx"]["patient"]) == (True, False)
     assert "patient" not in daemons["native"]
 

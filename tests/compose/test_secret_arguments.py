@@ -4,7 +4,7 @@ import pyrage
 import pytest
 import yaml
 
-from manor.compose.compiler import compile_project
+from manor.compose.compiler import compile_release
 from manor.compose.encryption import Encryptor
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
@@ -28,7 +28,7 @@ volumes:
         diagnostics, self._directory = Diagnostics(), directory
         project = load_project(directory, {}, Selection(name="shop"), diagnostics)
         encryptor = Encryptor(role="shop", public_key=str(KEY.to_public()))
-        self.native = compile_project(project, Target(encrypt=encryptor.encrypt), diagnostics)
+        self.native = compile_release(project, Target(encrypt=encryptor.encrypt), diagnostics)
         self.warnings = "\n".join(map(str, diagnostics.warnings))
         assert "hunter" not in "".join(self.native.files("default").values())
         steps = self.native.containers["shop-db"]["setup"]
@@ -89,13 +89,13 @@ def test_a_health_check(tmp_path, written, run):
 )
 def test_a_backup_command(tmp_path, written, run):
     compiled = Compiled(tmp_path, "", written)
-    assert compiled.run(compiled.native.release["role"]["backups"]["data"]["command"]) == run
+    assert compiled.run(compiled.native.spec.document["role"]["backups"]["data"]["command"]) == run
     assert len(compiled.secrets()) == 1 and compiled.secrets("web") == {}
 
 
 def test_a_restore_command(tmp_path):
     compiled = Compiled(tmp_path, "", 'dump, restore: "load -p${PASSWORD}"')
-    assert compiled.run(compiled.native.release["role"]["backups"]["data"]["restore"]) == ["load", "-phunter2"]
+    assert compiled.run(compiled.native.spec.document["role"]["backups"]["data"]["restore"]) == ["load", "-phunter2"]
 
 
 def test_a_program_is_looked_up_in_the_image_so_it_stays_readable(tmp_path):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.compose.compiler import compile_project
+from manor.compose.compiler import compile_release
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.secret_files import check_built_image
@@ -28,7 +28,7 @@ def compile_with(directory, dockerfile, ignored=""):
         (directory / name).write_text(text)
     diagnostics = Diagnostics()
     project = load_project(directory, {}, Selection(name="shop", env_files=[Path("staging.env")]), diagnostics)
-    return compile_project(project, Target(), diagnostics), "\n".join(map(str, diagnostics.warnings))
+    return compile_release(project, Target(), diagnostics), "\n".join(map(str, diagnostics.warnings))
 
 
 @pytest.mark.parametrize(

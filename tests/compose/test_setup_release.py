@@ -38,7 +38,7 @@ def test_only_dependencies_and_their_jobs_run(directory):
     assert counts == {"web": 0, "agent": PerNode(per_node=0), "db": 2}
     assert {step.run for step in role.steps} == {"db-before-deploy", "seed"}
     assert not (role.backups or role.commands["nightly"].schedule or role.daemons["web"].domains)
-    assert find_orphans({"daemons": {}, "commands": {}}, release) == {"db": "daemons"}
+    assert find_orphans(ReleaseSpec(), ReleaseSpec.read(release)) == {"db": "daemons"}
 
 
 def test_an_optional_dependency_starts_only_in_an_active_profile():

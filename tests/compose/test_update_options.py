@@ -17,7 +17,7 @@ def test_canaries_follow_the_migrations_and_the_watch_stays_out_of_the_role(tmp_
     assert release["pause_max_wait"] == 60
     steps = [{"run": "web-before-deploy"}, {"share": "25%", "hold": "30s"}, {"share": "50%", "hold": "manual"}]
     assert release["role"]["update"] == {"steps": steps, "up-timeout": 120}
-    assert "update_watch" not in Compiled(tmp_path, SERVICES).native.release, "an upgrade makes no new release"
+    assert "update_watch" not in Compiled(tmp_path, SERVICES).native.spec.document, "an upgrade makes no new release"
 
 
 @pytest.mark.parametrize(

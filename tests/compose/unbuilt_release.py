@@ -4,10 +4,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.compose.yaml_output import dump
 from manor.delivery.origin import Origin
-from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.host_access import record_host_access
+from manor.deployment.assemble.databases import database_mounts
+from manor.deployment.assemble.finish import finish_release
+from manor.deployment.assemble.from_images import attach_images
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.allowances import Allowances
@@ -27,9 +27,7 @@ def unbuilt_release(directory, text, version="v1"):
             for path, config in getattr(step, "files", {}).items():
                 without_extends = config.partition("\n")[2]
                 (directory / images[name] / path[1:]).write_text(f"{without_extends}executable: /app\n")
-    (directory / "release.yaml").write_text(dump(native.release | {"project": {"name": "shop", "kind": "compose"}}))
-    release = release_of(directory, "shop", ProjectRole(image=images["web"], release="release.yaml", images=images))
-    release = record_host_access(release, native.configs)
+    release = finished(compiled, ProjectRole(image=images["web"], images=images))
     return release.with_spec(replace(release.spec, origin=Origin(deployer="me", deployed_at=1, holds_connections=True)))
 
 
@@ -38,3 +36,16 @@ def release_with(document, image=".", image_name="i", *, name="shop", version=""
     return BuiltRelease(
         name, ProjectRole(image=image_name), Path(image), image_name, ReleaseSpec.read(document), version
     )
+
+
+def finished(compiled, role=None, running=None):
+    """Return the release of a compiled project whose images exist."""
+    release = attach_images(compiled.project, compiled.native, role or ProjectRole(**compiled.native.role))
+    return finish_release(compiled.project, compiled.native, release, running or ReleaseSpec(), {})[0]
+
+
+def with_databases(project, release, *read_files):
+    """Return the content of a release with one daemon, whose database servers are recorded."""
+    (service,) = release.built(release.spec.daemons)
+    mounts = database_mounts(project, release.spec, service, *read_files)
+    return release.spec.map_services(lambda _, record: replace(record, volume_mounts=mounts))

@@ -55,7 +55,7 @@ def prepare(tmp_path_factory, monkeypatch):
                 patch.setenv(name, value)
             deployment = ComposeDeployment(DeployOptions(env_file=given))
         deployment.prepare(cluster, fetch_role(cluster, "shop"), None if is_down else "v1", cluster)
-        release = deployment.review_variables(release_with(deployment.native.release))
+        release = deployment.review_variables(release_with(deployment.native.spec.document))
         safeguard = Safeguard(cluster, directory, OnHazard.WARN, cluster)
         safeguard.check_project(deployment.native, is_named=True)
         safeguard.record_variables(record_sources(deployment.project))

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.compose.compiler import compile_project
+from manor.compose.compiler import compile_release
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
@@ -67,7 +67,7 @@ class Cluster:
         (directory / "compose.yaml").write_text(text)
         project = load_project(directory, {}, Selection(name=name), Diagnostics())
         self.said, self.safeguard = [], Safeguard(self, directory, reaction, self)
-        native = compile_project(project, Target(), Diagnostics())
+        native = compile_release(project, Target(), Diagnostics())
         self.safeguard.check_project(native, is_named=is_named, compose_file="compose.yaml")
         return "\n".join(self.said)
 

@@ -2,7 +2,7 @@
 
 parser/        files to the canonical model
 spec.py        that model as structs
-compiler.py    the model to vagga.yaml, release.yaml and manor.yaml; start here
+compiler.py    the model to a release and the containers of its images; start here
 keys.py        which keys are supported, ignored or refused
-images.py, container.py, mounts.py, scheduling.py, ports.py    one aspect of a service each
+images.py, container.py, mounts.py, scheduling.py, ports.py, records.py    one aspect of a service each
 """

@@ -1,4 +1,4 @@
-"""Compile a Compose project to native files: one role, with an image for each service.
+"""Compile a Compose project to a release: one role, with an image for each service.
 
 A service's image is a layer with its container config on those of its base image, so it restarts only when either
 changes. The output is checked with the tools' own schemas, whose errors are reported at the Compose key behind them.
@@ -7,18 +7,23 @@ changes. The output is checked with the tools' own schemas, whose errors are rep
 from __future__ import annotations
 
 import graphlib
-from dataclasses import dataclass, field
+from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from manor.compose import scheduling
 from manor.compose.bind_sources import BindSources
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
 from manor.compose.hooks import hook_options
 from manor.compose.images import base_containers, project_root
-from manor.compose.mounts import Mounts, is_switched_on
+from manor.compose.mounts import Mounts
+from manor.compose.orphans import find_orphans, with_orphans
 from manor.compose.parser.model import Data, Diagnostics, Project
-from manor.compose.ports import check_routes, listening_ports, shared_networks
+from manor.compose.ports import check_routes, shared_networks
+from manor.compose.records import daemon_record, image_source, recorded_external_volumes
 from manor.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
@@ -30,12 +35,14 @@ from manor.compose.yaml_output import Tagged, dump, given
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
+from manor.delivery.project_section import ProjectSection
 from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig
 from manor.lithos.validation.results import AnonymousVolume, Finding
 from manor.model.declaration import Role
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.reports import CONTAINER_FORMAT
 
 RELEASE_FILE: Final = "release.yaml"
-EMPTY_MOUNTS_KEY: Final = "empty_mounts"  # of a daemon in a release: the mount points whose source was missing
 SERVICES_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
 SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
@@ -56,21 +63,19 @@ _SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, 
 }
 
 
-@dataclass(frozen=True)
-class NativeProject:
-    """The contents of the generated files, which belong in `root`."""
+class CompiledProject(msgspec.Struct, frozen=True, kw_only=True):
+    """A release without images, and the containers to build them from, in `root`."""
 
     name: str
     root: Path
     containers: dict[str, Data]  # of vagga.yaml
-    release: Data
-    images: dict[str, str]  # daemon or command -> container
-    volumes: dict[str, Data] = field(default_factory=dict)  # the named ones that the file mounts, with their options
-    mounts: dict[str, Mounts] = field(default_factory=dict, compare=False)  # by service
-    configs: dict[str, ContainerConfig] = field(
-        default_factory=dict, compare=False
-    )  # likewise; without the image's part
-    sources: BindSources | None = field(default=None, compare=False)
+    sources: BindSources
+    spec: ReleaseSpec = msgspec.field(default_factory=ReleaseSpec)
+    images: dict[str, str] = {}  # daemon or command -> container
+    volumes: dict[str, Data] = {}  # the named ones that the file mounts, with their options
+    mounts: dict[str, Mounts] = {}  # by service
+    configs: dict[str, ContainerConfig] = {}  # by service, without the image's part
+    orphans: dict[str, str] = {}  # kept or not; see `find_orphans`
 
     @property
     def role(self) -> Data:
@@ -81,12 +86,21 @@ class NativeProject:
         vagga_file = "vagga.local.yaml" if (self.root / "vagga.yaml").exists() else "vagga.yaml"
         return {
             vagga_file: dump({"containers": self.containers}),
-            RELEASE_FILE: dump(self.release),
+            RELEASE_FILE: dump(self.spec.document),
             "manor.yaml": dump({"cluster": cluster, "roles": {self.name: self.role}}),
         }
 
 
-def compile_project(project: Project, target: Target, diagnostics: Diagnostics) -> NativeProject:
+class _Process(NamedTuple):
+    """A daemon or command that a service becomes."""
+
+    name: str
+    is_command: bool
+    record: ServiceRecord
+    declaration: Data
+
+
+def compile_release(project: Project, target: Target, diagnostics: Diagnostics) -> CompiledProject:
     """Compile a project for a cluster.
 
     Raises ConfigError with all errors, including those that `diagnostics` already holds.
@@ -103,37 +117,67 @@ def compile_project(project: Project, target: Target, diagnostics: Diagnostics) 
     services = {name: Service(name, project, diagnostics, target) for name in _dependency_order(project)}
     root = project_root(project)
     containers, bases = base_containers(services.values(), root)
-    containers = {name: container | {"layered": True} for name, container in containers.items()}
-    role: Data = {"daemons": {}, "commands": {}}
-    release = {"daemons": {}, "commands": {}, "role": role}
-    sources = BindSources(project, target, root, diagnostics)
-    native = NativeProject(project.name, root, containers, release, {}, sources=sources)
+    native = CompiledProject(
+        name=project.name,
+        root=root,
+        containers={name: container | {"layered": True} for name, container in containers.items()},
+        sources=BindSources(project, target, root, diagnostics),
+    )
+    processes = []
     for service in services.values():
         check_keys(service)
         check_usage(service)
-        _add_service(native, service, services, bases[service.name])
+        processes += _add_service(native, service, services, bases[service.name])
     check_routes(services.values(), target)
-    first = [name for name, command in role["commands"].items() if command.get("before-deploy")]
-    role["update"] = scheduling.declare_update(services.values(), first)
-    add_update_options(native.release, project, diagnostics)
-    for name, daemon in native.release["daemons"].items():
-        daemon["patient"] = True
-        daemon["named_ports"] = listening_ports(services[name])
-        if not is_switched_on(services[name], "rebalance"):
-            daemon["rebalance"] = False
-        daemon |= given({"after_started": scheduling.only_started_daemons(services[name], services)})
-        if "min-age" not in role["update"] and scheduling.is_paced_by_readiness(services[name]):
-            daemon["min_age_once"] = True
-            if "batch" not in role["update"]:
-                daemon["start_ahead"] = True
-    networks = sorted({network for service in services.values() for network in shared_networks(service)})
-    backups = hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics))
-    role |= given({"networks": networks, "backups": backups, "no-backup": scheduling.volumes_without_backup(project)})
-    role |= given({"volumes": declare_replication(project, diagnostics)})
+
+    declared = _declare(project, target, diagnostics, services.values(), processes)
+    daemons = {
+        process.name: daemon_record(process.record, services[process.name], services, declared.update_options)
+        for process in processes
+        if not process.is_command
+    }
+    diagnostics.raise_errors()
+    spec = replace(
+        declared,
+        daemons=daemons,
+        commands={process.name: process.record for process in processes if process.is_command},
+        project=ProjectSection(name=str(project.name), kind="compose", mounts=native.sources.records()),
+        container_format=CONTAINER_FORMAT,
+        encrypted=dict(target.ciphertexts),
+        external_volumes=recorded_external_volumes(project, target.external_volumes),
+    )
+    orphans = find_orphans(spec, target.running)
+    if orphans and not target.remove_orphans:
+        spec = with_orphans(spec, target.running, orphans)
+    return replace(native, spec=spec, orphans=orphans)
+
+
+def _declare(
+    project: Project, target: Target, diagnostics: Diagnostics, services: Collection[Service], processes: list[_Process]
+) -> ReleaseSpec:
+    """Return a release with only the role and the update options.
+
+    These are stored as the user wrote them, even where that is the default, so they start as a document.
+    """
+    commands = {process.name: process.declaration for process in processes if process.is_command}
+    first = [name for name, command in commands.items() if command.get("before-deploy")]
+    role: Data = {
+        "daemons": {process.name: process.declaration for process in processes if not process.is_command},
+        "commands": commands,
+        "update": scheduling.declare_update(services, first),
+    }
+    written = {"daemons": {}, "commands": {}, "role": role}
+    add_update_options(written, project, diagnostics)
+    optional = {
+        "networks": sorted({network for service in services for network in shared_networks(service)}),
+        "backups": hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics)),
+        "no-backup": scheduling.volumes_without_backup(project),
+        "volumes": declare_replication(project, diagnostics),
+    }
+    role |= given(optional)
     for problem in _schema_problems(role, Role):
         diagnostics.error(role_position(project, problem.path), problem.text)
-    diagnostics.raise_errors()
-    return native
+    return ReleaseSpec.read(written)
 
 
 def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
@@ -175,7 +219,8 @@ def _check_name(service: Service, services: dict[str, Service]) -> None:
         service.error((), "the name is another service's plus `-base`, which that one's image needs; rename it")
 
 
-def _add_service(native: NativeProject, service: Service, services: dict[str, Service], base: str) -> None:
+def _add_service(native: CompiledProject, service: Service, services: dict[str, Service], base: str) -> list[_Process]:
+    """Add a service's container to the project, and return what runs in it."""
     _check_name(service, services)
     if len(service.spec.group_add) > SUPPLEMENTARY_GROUPS_MAX:
         service.error(("group_add",), f"a service can have {SUPPLEMENTARY_GROUPS_MAX} more groups; list fewer")
@@ -199,14 +244,14 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
     if base in native.containers:  # and not in the project's own vagga.yaml
         native.containers[container]["layered"] = True
 
-    def add_process(kind: str, name: str, declaration: Data, overrides: Data, resolved: str, file: str) -> None:
-        header = {"extends": resolved, "kind": "Daemon" if kind == "daemons" else "Command"}
+    def add_process(name: str, kind: str, overrides: Data, resolved: str, file: str) -> ServiceRecord:
+        header = {"extends": resolved, "kind": kind}
         text = dump(header | config | (hooks if name == service.name else {}) | secrets.container_options)
         steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
-        native.release[kind][name] = {"config": file}
-        native.release["role"][kind][name] = declaration
         native.images[name] = container
+        return ServiceRecord(config=file, architecture=service.target.restricted_to)
 
+    processes = []
     if "before-deploy" in service.extension:
         name = f"{service.name}-before-deploy"
         try:
@@ -220,17 +265,18 @@ def _add_service(native: NativeProject, service: Service, services: dict[str, Se
         else:
             declaration = given({"before-deploy": True, "after": scheduling.awaited_daemons(service, services)})
             files = "/config/before-deploy-image.yaml", "/config/before-deploy.yaml"
-            add_process("commands", name, declaration, overrides | hook | mounts.before_deploy_options, *files)
-    kind, declare = (
-        ("commands", scheduling.declare_command) if service.is_command else ("daemons", scheduling.declare_daemon)
-    )
+            record = add_process(name, "Command", overrides | hook | mounts.before_deploy_options, *files)
+            processes.append(_Process(name, True, record, declaration))
+    declare = scheduling.declare_command if service.is_command else scheduling.declare_daemon
     declaration = declare(service, services)
+    kind = "Command" if service.is_command else "Daemon"
     overrides |= mounts.image_options
-    add_process(kind, service.name, declaration, overrides, "/config/image.yaml", "/config/service.yaml")
-    native.release[kind][service.name] |= given({EMPTY_MOUNTS_KEY: mounts.empty})
+    record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
+    record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
+    return [*processes, _Process(service.name, service.is_command, record, declaration)]
 
 
-def _add_config(native: NativeProject, service: Service, config: Data) -> None:
+def _add_config(native: CompiledProject, service: Service, config: Data) -> None:
     """Read a service's container config as a node will, and report its problems at their Compose keys."""
     try:
         native.configs[service.name] = _load_generated(config, ContainerConfig)

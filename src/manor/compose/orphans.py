@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Final
 
-from manor.compose.parser.model import Data, Project
+from manor.compose.parser.model import Project
 from manor.model.release import ReleaseSpec, ServiceRecord
 
-SETUP_KEY: Final = "setup_services"  # in a release that `manor run` made: the services that it starts
 
-
-def find_orphans(release: Data, current: Data) -> dict[str, str]:
+def find_orphans(release: ReleaseSpec, current: ReleaseSpec) -> dict[str, str]:
     """Return the daemons and scheduled commands that only the current release has, each with its kind."""
-    declared = current.get("role") or {}
-    names = {*release["daemons"], *release["commands"]}
-    scheduled = (name for name, command in (declared.get("commands") or {}).items() if (command or {}).get("schedule"))
-    kinds = dict.fromkeys(current.get("daemons") or (), "daemons") | dict.fromkeys(scheduled, "commands")
-    if SETUP_KEY in current:  # the others have never run
-        kinds = {name: kind for name, kind in kinds.items() if name in current[SETUP_KEY]}
-    return {name: kind for name, kind in kinds.items() if name not in names}
+    scheduled = (name for name, command in current.declared("commands").items() if command.get("schedule"))
+    kinds = dict.fromkeys(current.daemons, "daemons") | dict.fromkeys(scheduled, "commands")
+    # Of a release that `manor run` made, the other services have never run.
+    if current.setup_services is not None:
+        kinds = {name: kind for name, kind in kinds.items() if name in current.setup_services}
+    return {name: kind for name, kind in kinds.items() if name not in release.services}
 
 
 def describe_orphans(project: Project, orphans: Collection[str]) -> Iterator[str]:
@@ -32,23 +28,25 @@ def describe_orphans(project: Project, orphans: Collection[str]) -> Iterator[str
         yield f"in no profile that --profile selects: {', '.join(inactive)}"
 
 
-def keep_orphans(release: Data, current: Data, orphans: dict[str, str]) -> None:
-    """Copy orphans into the new release unchanged, so that they are not restarted."""
-    declared = current.get("role") or {}
-    processes = [*release["daemons"].values(), *release["commands"].values()]
-    mounted = {volume for process in processes for volume in process.get("named_volumes", ())}
+def with_orphans(release: ReleaseSpec, current: ReleaseSpec, orphans: dict[str, str]) -> ReleaseSpec:
+    """Return the release with unchanged copies of the orphans, so that they are not restarted.
+
+    They keep their shared networks, and their volumes keep their backup settings.
+    """
+    role = dict(release.role or {})
+    old_role = current.role or {}
     for name, kind in orphans.items():
-        release[kind][name] = current[kind][name]
-        release["role"][kind][name] = (declared.get(kind) or {}).get(name) or {}
-        shared = set(declared.get("networks") or ()).intersection(release["role"][kind][name].get("networks") or ())
-        if shared:
-            release["role"]["networks"] = sorted(shared.union(release["role"].get("networks", ())))
-        for volume in current[kind][name].get("named_volumes", ()):
-            backup = (declared.get("backups") or {}).get(volume)
-            if backup:
-                release["role"].setdefault("backups", {}).setdefault(volume, backup)
-            if volume in (declared.get("no-backup") or ()) and volume not in mounted:
-                release["role"]["no-backup"] = sorted({volume, *release["role"].get("no-backup", ())})
+        options = current.declared(kind).get(name, {})
+        role[kind] = {**role[kind], name: options}
+        if shared := set(old_role.get("networks") or ()).intersection(options.get("networks") or ()):
+            role["networks"] = sorted(shared.union(role.get("networks", ())))
+        for volume in current.services[name].named_volumes:
+            backup = current.declared("backups").get(volume)
+            if backup and volume not in role.get("backups", ()):
+                role["backups"] = {**role.get("backups", {}), volume: backup}
+            if volume in (old_role.get("no-backup") or ()) and volume not in release.named_volumes:
+                role["no-backup"] = sorted({volume, *role.get("no-backup", ())})
+    return release.with_role(**role).with_services_of(current, orphans)
 
 
 def volume_conflicts(
@@ -58,8 +56,6 @@ def volume_conflicts(
 
     A renamed database must not start on the volume that its former self still writes to.
     """
-    release = ReleaseSpec.read(release)  # released callers pass documents
-    current = ReleaseSpec.read(current)
 
     def with_data(service: ServiceRecord) -> set[str]:
         return {*service.named_volumes, *set(service.shipped_volumes).intersection(existing)}

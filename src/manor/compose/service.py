@@ -14,6 +14,7 @@ from manor.compose.spec import Condition, ServiceSpec
 from manor.delivery.project_section import MountRecord
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import Route
+from manor.model.release import ReleaseSpec
 
 NOT_ENCRYPTED_YET: Final = "(encrypted by manor deploy)"
 
@@ -36,6 +37,11 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     empty_mounts: Mapping[str, Collection[str]] = {}  # of each service that runs
     run_id: str = "once"  # new for each command that builds, for `build.no_cache`
     with_anonymous_volumes: Collection[str] = ()  # services whose image's VOLUMEs have had no names so far
+    restricted_to: str | None = None  # the architecture that the release records
+    ciphertexts: Mapping[str, str] = {}  # by fingerprint; `encrypt` adds each one that it returns
+    external_volumes: Collection[str] = ()  # as the last release records them
+    running: ReleaseSpec = msgspec.field(default_factory=ReleaseSpec)
+    remove_orphans: bool = False
 
 
 class Service(msgspec.Struct, frozen=True, dict=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from typing import Any
 
 import yaml
@@ -22,6 +23,15 @@ def given(options: dict[str, Any]) -> dict[str, Any]:
 
 def dump(document: Any) -> str:
     return yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1 << 30)
+
+
+def scalars_as_text(value: Any) -> Any:
+    """Return a value with each scalar but None as the text that `dump` writes. A release stores its role that way."""
+    if isinstance(value, dict):
+        return {scalars_as_text(key): scalars_as_text(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [scalars_as_text(item) for item in value]
+    return None if value is None else _Dumper(io.StringIO()).represent_data(value).value
 
 
 class _Dumper(yaml.SafeDumper):

@@ -35,23 +35,52 @@ class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A daemon or command of a release. `Process` describes the fields that the scheduler reads."""
+    """A daemon or command of a release. `manor deploy --show` prints the fields in this order.
+
+    Attributes:
+        config: its container config in the image; /config/NAME.yaml by default.
+        empty_mounts: the mount points whose source was missing.
+        patient: no update is rolled back while it starts on a new volume, or with a new `base_image`.
+        named_ports: the ports that its Compose file names. Without the list, its ports are no evidence of a failure.
+        rebalance: its instances may be moved to spread them evenly.
+        after_started: the daemons in its `after` that are not awaited for ever if they run.
+        min_age_once: after one instance has reached `min-age`, the others count as soon as they are ready.
+        start_ahead: while new instances wait for `min-age`, further ones start, up to one for each node.
+        architecture: that of its image. Without one, it may be placed on any node.
+        named_volumes: the volumes that its container config mounts.
+        shipped_volumes: those that start with the release's files. They have no node until they are written to.
+        volume_mounts: its volumes and writable host directories, by mount point.
+        exposed_ports: the ports that its container config exposes, such as `5432/tcp`.
+        base_image: a digest of the image without its settings and mounted files.
+        seeds: for each volume, a digest of the image's files at its mount point.
+        image_digests: vagga's records of the images that it has pulled.
+        untracked_bases: the other images that it is made from: local ones, and those named by digest.
+    """
 
     image: str = ""
     config: str | None = None
-    architecture: str | None = None
-    named_volumes: list[str] = []
-    shipped_volumes: list[str] = []
-    volume_mounts: Mapping[str, VolumeMount] = {}  # by mount point
-    exposed_ports: list[str] = []
+
+    # The Compose compiler writes these.
+    empty_mounts: list[str] = []
     patient: bool | None = None
-    base_image: str | None = None
+    named_ports: list[str] | None = None
+    rebalance: bool = True
+    after_started: list[str] = []
+    min_age_once: bool = False
+    start_ahead: bool = False
+    architecture: str | None = None
     source: ImageSource | None = None
     hostname: HostnameRecord | None = None
-    empty_mounts: list[str] = []  # the mount points whose source was missing
-    seeds: Mapping[str, str] = {}  # volume -> digest of the image's files at its mount point
-    image_digests: Any = None  # vagga's records of the images that it has pulled
-    untracked_bases: list[str] = []  # the other images that it is made from: local ones, and those named by digest
+
+    # Only the built image can tell these.
+    named_volumes: list[str] = []
+    shipped_volumes: list[str] = []
+    volume_mounts: Mapping[str, VolumeMount] = {}
+    exposed_ports: list[str] = []
+    base_image: str | None = None
+    seeds: Mapping[str, str] = {}
+    image_digests: Any = None
+    untracked_bases: list[str] = []
 
 
 class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
@@ -111,6 +140,11 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     def mounts(self) -> list[MountRecord]:
         return [] if self.project is None else self.project.mounts
 
+    @property
+    def update_options(self) -> Mapping[str, Any]:
+        """The role's `update` section as it is written."""
+        return (self.role or {}).get("update") or {}
+
     def declared(self, kind: str) -> dict[str, Mapping[str, Any]]:
         """Return the written options of the role's `daemons`, `commands`, `volumes` or `backups`, by name."""
         entries = (self.role or {}).get(kind) or {}
@@ -121,6 +155,16 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         daemons = {name: change(name, record) for name, record in self.daemons.items()}
         commands = {name: change(name, record) for name, record in self.commands.items()}
         return replace(self, daemons=daemons, commands=commands)
+
+    def with_services_of(self, other: ReleaseSpec, kinds: Mapping[str, str]) -> Self:
+        """Return the release with some services of another one, including their unknown fields.
+
+        `kinds` maps their names to `daemons` or `commands`.
+        """
+        document = dict(self.document)
+        for name, kind in kinds.items():
+            document[kind] = {**document.get(kind, {}), name: other.document[kind][name]}
+        return self.read(document)
 
     def with_role(self, **options: object) -> Self:
         return replace(self, role={**(self.role or {}), **options})

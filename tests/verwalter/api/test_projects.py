@@ -8,7 +8,6 @@ import pytest
 
 from manor import cli
 from manor.client.problems import fetch_problems
-from manor.deployment.assemble.image_sources import image_source
 from manor.http.client import Client
 from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo
@@ -30,9 +29,7 @@ services:
 def compiled_release(directory):
     """The release of COMPOSE, with images named as vagga names them."""
     compiled = Compiled(directory, COMPOSE)
-    release = compiled.native.release
-    for name, process in (release["daemons"] | release["commands"]).items():
-        process["source"] = msgspec.to_builtins(image_source(compiled.project, name))
+    release = compiled.native.spec.document
     for name, daemon in release["daemons"].items():
         daemon["image"] = f"{compiled.native.images[name]}.0123abcd"
     return release

@@ -33,6 +33,7 @@ from manor.deployment.assemble.build_images import build_roles, needs_node
 from manor.deployment.assemble.compose_project import ComposeDeployment
 from manor.deployment.assemble.directory_lock import lock_generated_files
 from manor.deployment.assemble.executables import require_executables
+from manor.deployment.assemble.finish import finish_native
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.assemble.lost_variables import record_sources
 from manor.deployment.assemble.overlap_room import fit_updates
@@ -41,7 +42,6 @@ from manor.deployment.assemble.route_check import check_routes
 from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.assemble.sandbox_check import declare_role
 from manor.deployment.assemble.shared_secrets import find_shared_secrets
-from manor.deployment.assemble.start_times import limit_patience, record_base_images
 from manor.deployment.change import apply_changes, preload_steps
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
@@ -54,7 +54,6 @@ from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.services import schedule_of
 from manor.deployment.session import Session
 from manor.http.client import Client
-from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.vagga.builder_choice import BuilderKind, add_builder_option
 
@@ -123,15 +122,9 @@ def deploy(options: DeployOptions, display: Display) -> int:
     safeguard = _safeguard(options, reads, directory, display)
     safeguard.check_roles(roles)
     build_roles(options, directory, roles, display, None, preload_steps)
-    releases = [_assemble_native(directory, name, role) for name, role in roles.items()]
+    releases = [finish_native(release_of(directory, name, role)) for name, role in roles.items()]
     _roll_out(options, session, safeguard.check_releases(releases), safeguard.unconfirmed)
     return 0
-
-
-def _assemble_native(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
-    """Return a role's release. The files of `--show` must give the one that their Compose file gave."""
-    release = limit_patience(release_of(directory, name, role))
-    return record_base_images(release, ReleaseSpec())
 
 
 def _check_options(options: DeployOptions, cluster: Cluster, agent: Client, roles: list[str], display: Display) -> None:

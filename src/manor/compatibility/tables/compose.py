@@ -4,8 +4,13 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
+        "compose.compiler:EMPTY_MOUNTS_KEY": "compatibility.retired.compiler:EMPTY_MOUNTS_KEY",
+        "compose.compiler:NativeProject": "compatibility.retired.compiler:NativeProject",
+        "compose.compiler:compile_project": "compatibility.retired.compiler:compile_project",
         "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
         "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
+        "compose.orphans:SETUP_KEY": "compatibility.retired.compiler:SETUP_KEY",
+        "compose.orphans:keep_orphans": "compatibility.retired.compiler:keep_orphans",
         "compose.parser.dotenv:EXPANDED_LENGTH_MAX": "config.expansion:CHARACTERS_MAX",
     },
     dataclasses=[
@@ -21,4 +26,14 @@ CHANGES = Changes(
         "compose.service:Target",
         "compose.yaml_output:Tagged",
     ],
+    forms={
+        "compose.orphans:find_orphans": {
+            "release": "model.release:ReleaseSpec.read",
+            "current": "model.release:ReleaseSpec.read",
+        },
+        "compose.orphans:volume_conflicts": {
+            "release": "model.release:ReleaseSpec.read",
+            "current": "model.release:ReleaseSpec.read",
+        },
+    },
 )

@@ -16,41 +16,38 @@ import msgspec
 
 from manor.client.connection import Connection
 from manor.compose.build_access import build_credentials
-from manor.compose.compiler import NativeProject, compile_project, explain_finding
+from manor.compose.compiler import CompiledProject, compile_release
 from manor.compose.current_tags import CurrentTags
 from manor.compose.encryption import Encryptor
 from manor.compose.image_choice import choose_images
 from manor.compose.images import project_root
 from manor.compose.mount_notices import describe_guesses
-from manor.compose.orphans import describe_orphans, find_orphans, keep_orphans, volume_conflicts
+from manor.compose.orphans import describe_orphans, volume_conflicts
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import RouteCheck, Service, Target
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
-from manor.delivery.project_section import MountRecord, ProjectSection
+from manor.delivery.project_section import MountRecord
 from manor.deployment.assemble import architectures
 from manor.deployment.assemble.build_images import needs_node
 from manor.deployment.assemble.built_secrets import review_secret_files
-from manor.deployment.assemble.databases import limit_databases, record_databases, review_dumps
+from manor.deployment.assemble.databases import review_dumps
 from manor.deployment.assemble.directory_lock import make_directories
-from manor.deployment.assemble.external_volumes import external_volumes_after
+from manor.deployment.assemble.finish import finish_release
 from manor.deployment.assemble.formats import describe_new_behavior, require_current_nodes, with_anonymous_volumes
-from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.host_access import record_host_access
-from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames, hostname_record
+from manor.deployment.assemble.from_images import attach_images
+from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
-from manor.deployment.assemble.image_sources import image_source, known_images
+from manor.deployment.assemble.image_sources import known_images
 from manor.deployment.assemble.image_volumes import find_image_volumes
 from manor.deployment.assemble.lost_variables import find_lost_variables, guess_lost_variables, is_outdated
 from manor.deployment.assemble.mount_records import fetch_pins, known_mounts
 from manor.deployment.assemble.route_check import refuse_routes_of_orphans, route_problems
-from manor.deployment.assemble.shipped_notices import record_file_counts, review_shipped_files
-from manor.deployment.assemble.start_times import extend_up_timeout, limit_patience, record_base_images
-from manor.deployment.assemble.volume_notices import describe_volumes, preview_volumes, record_seeds
-from manor.deployment.file_times import mounted_paths
+from manor.deployment.assemble.shipped_notices import review_shipped_files
+from manor.deployment.assemble.volume_notices import describe_volumes, preview_volumes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import DeployOptions
@@ -60,8 +57,7 @@ from manor.features import Feature
 from manor.http.client import Client
 from manor.kernel.files import write_whole
 from manor.model.allowances import Allowances
-from manor.model.release import ReleaseSpec, ServiceRecord
-from manor.model.reports import CONTAINER_FORMAT
+from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -108,8 +104,7 @@ class ComposeDeployment:
         self._orphans: dict[str, str] = {}
         self._node_architectures: dict[str, str] = {}
         self._nodes_without_lock: list[str] = []
-        self.native: NativeProject | None = None  # set by `prepare`
-        self._mounted: dict[str, dict[str, Path]] = {}  # by daemon or command
+        self.native: CompiledProject | None = None  # set by `prepare`
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
             self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
         self._running = ReleaseSpec.read(self._facts.current)
@@ -141,7 +136,7 @@ class ComposeDeployment:
             return format_config(self.project)
         return "\n".join(f"--- # {name}\n{text}" for name, text in self.compile().files(cluster).items())
 
-    def compile(self, check_routes: RouteCheck | None = None) -> NativeProject:
+    def compile(self, check_routes: RouteCheck | None = None) -> CompiledProject:
         """Compile for the cluster as it was last seen."""
         facts = self._facts
         encryptor = self._facts.encryptor
@@ -161,6 +156,11 @@ class ComposeDeployment:
             empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
             run_id=str(time.time_ns()),
             with_anonymous_volumes=with_anonymous_volumes(self._last),
+            restricted_to=facts.restricted_to,
+            ciphertexts=encryptor.used,
+            external_volumes=self._last.external_volumes,
+            running=running,
+            remove_orphans=self._remove_orphans,
         )
         known = msgspec.structs.replace(known_images(self._last), refresh=self._pull)
         if self._tags is not None:
@@ -168,39 +168,11 @@ class ComposeDeployment:
             known = msgspec.structs.replace(known, pull_problem=pull_problem)
         try:
             self.project = choose_images(self.project, known, self._diagnostics)
-            native = compile_project(self.project, target, self._diagnostics)
+            native = compile_release(self.project, target, self._diagnostics)
         finally:
             self._print_warnings()
-        for process, container in native.images.items():
-            self._mounted[process] = mounted_paths(native.containers[container]["setup"], self.root)
-        native = replace(native, release=dict(self._describe(native).document))
-        self._orphans = find_orphans(native.release, facts.current)
-        if not self._remove_orphans:
-            keep_orphans(native.release, facts.current, self._orphans)
+        self._orphans = native.orphans
         return native
-
-    def _describe(self, native: NativeProject) -> ReleaseSpec:
-        """Return the compiled release with what other commands and the web UI need to know of the Compose file."""
-        assert native.sources is not None
-        facts = self._facts
-        compiled = ReleaseSpec.read(native.release)
-
-        def describe(name: str, record: ServiceRecord) -> ServiceRecord:
-            is_daemon = name in compiled.daemons
-            return msgspec.structs.replace(
-                record,
-                source=image_source(self.project, name),
-                hostname=hostname_record(self.project.spec, name, facts.kept_hostnames) if is_daemon else None,
-                architecture=facts.restricted_to,
-            )
-
-        return msgspec.structs.replace(
-            compiled.map_services(describe),
-            project=ProjectSection(name=str(self.name), kind="compose", mounts=native.sources.records()),
-            container_format=CONTAINER_FORMAT,
-            encrypted=facts.encryptor.used,
-            external_volumes=external_volumes_after(self.project, self._last),
-        )
 
     def prepare(
         self, agent: Client | Connection, present: RoleInfo, version: str | None, display: Display
@@ -227,7 +199,7 @@ class ComposeDeployment:
         for name, content in {
             ".gitignore": b"*\n",
             "cluster.json": msgspec.json.encode(stored),
-            "release.yaml": dump(native.release).encode(),
+            "release.yaml": dump(native.spec.document).encode(),
         }.items():
             write_whole(self._generated / name, content, mode=0o600)
         earlier = ReleaseSpec() if self._pull else self._last
@@ -239,7 +211,7 @@ class ComposeDeployment:
         self._write_containers()
         self._announce_volumes(native, display)
         if self._orphans and not self._remove_orphans:
-            refuse_routes_of_orphans(self.name, native.release["role"], self._orphans)
+            refuse_routes_of_orphans(self.name, native.spec.role or {}, self._orphans)
         build_credentials(self.project).export()
         return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
 
@@ -253,31 +225,21 @@ class ComposeDeployment:
         """Assemble the release from the images of `build`, which runs again if a cached tag turns out to have moved."""
         release = self._build_pinned(build, display)
         self._refuse_shared_volumes(release.spec)
-        services = release.spec.services
-        mounted = {services[name].image: paths for name, paths in self._mounted.items()}
-        release = replace(release, explain=partial(explain_finding, self.project), mounted=mounted)
-        if self.native is not None and self.native.sources is not None:
-            release = record_file_counts(release, self.native.sources)
-            release = record_host_access(release, self.native.configs)
-        release = record_seeds(release)
-        self._announce_built_volumes(release, display)
-        release = release.with_spec(
-            architectures.record_if_rebuilt(release.spec, self._running, self._node_architectures)
+        assert self.native is not None
+        release, warnings = finish_release(
+            self.project, self.native, release, self._running, self._node_architectures, read_files
         )
-        release = record_databases(self.project, release, read_files)
-        release = limit_databases(self.project, release, display.say, read_files)
-        for warning in (*review_dumps(release), *review_secret_files(self.project, release)):
+        self._announce_built_volumes(release, display)
+        for warning in (*warnings, *review_dumps(release), *review_secret_files(self.project, release)):
             display.say(warning)
-        release = extend_up_timeout(release)
-        release = limit_patience(release)
-        release = record_base_images(release, self._running)
         return self.review_variables(release)
 
     def _build_pinned(self, build: Callable[[], ProjectRole], display: Display) -> BuiltRelease:
+        self.native = self.native or self.compile()
         if self._pins is None:
-            return release_of(self.root, self.name, build())
+            return attach_images(self.project, self.native, build())
         while True:
-            release, moved = self._pins.record_digests(release_of(self.root, self.name, build()))
+            release, moved = self._pins.record_digests(attach_images(self.project, self.native, build()))
             if not moved:
                 break
             if self._no_build:
@@ -323,14 +285,14 @@ class ComposeDeployment:
             self._pins.apply()
         write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
 
-    def _announce_volumes(self, native: NativeProject, display: Display) -> None:
+    def _announce_volumes(self, native: CompiledProject, display: Display) -> None:
         """Print the notices about volumes, and add the images' new volumes to those that the safeguard checks."""
         declared = find_image_volumes(
             native.containers, self.root, self._generated / "volumes.json", refresh=self._pull
         )
         expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
         daemons = {}
-        for name, daemon in ReleaseSpec.read(native.release).daemons.items():
+        for name, daemon in native.spec.daemons.items():
             if name not in expected:  # an orphan
                 continue
             volumes = expected[name].values()
@@ -340,7 +302,6 @@ class ComposeDeployment:
             native.volumes.update({volume: {} for volume in named if volume not in native.volumes})
         preview = ReleaseSpec(daemons=daemons)
         self._refuse_shared_volumes(preview)
-        assert native.sources is not None
         self._announced = [
             *describe_guesses(self.project, native.sources),
             *preview_volumes(self.project, native, expected, self._running, self._facts.volumes or ()),

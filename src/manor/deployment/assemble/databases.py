@@ -16,27 +16,24 @@ from manor.lithos.databases.commands import Command, ReadScript
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.formats.container import ContainerConfig, DataVolume, Secret, SecretFile
+from manor.model.release import ReleaseSpec
 from manor.volumes.engines import LOGIN_VARIABLES
-from manor.volumes.mounts import read_mounts
+from manor.volumes.mounts import VolumeMount, read_mounts
 
 T = TypeVar("T")
 
 
-def record_databases(project: Project, release: BuiltRelease, read_files: ReadFiles = read_image_files) -> BuiltRelease:
-    """Add each server's data directory and logins to its mounts, so that a change of them is noticed."""
-    changed = {}
-    for service in release.built(release.spec.daemons):
-        name, daemon, _, config = service
-        if name not in project.spec.services or not daemon.volume_mounts:
-            continue
-        search = partial(_data_paths, _command(project, name, config))
-        directories = tuple(sorted(set(_search_image(service, search, read_files))))
-        logins = dict(_find_logins(project.spec.services[name].variables, config, release.spec.encrypted or {}))
-        mounts = {
-            path: replace(mount, databases=directories, logins=logins) for path, mount in daemon.volume_mounts.items()
-        }
-        changed[name] = replace(daemon, volume_mounts=mounts)
-    return release.with_daemons(changed)
+def database_mounts(
+    project: Project, release: ReleaseSpec, service: BuiltService, read_files: ReadFiles = read_image_files
+) -> Mapping[str, VolumeMount]:
+    """Return a daemon's mounts with its servers' data directories and logins, so that a change of them is noticed."""
+    name, daemon, _, config = service
+    if name not in project.spec.services or not daemon.volume_mounts:
+        return daemon.volume_mounts
+    search = partial(_data_paths, _command(project, name, config))
+    directories = tuple(sorted(set(_search_image(service, search, read_files))))
+    logins = dict(_find_logins(project.spec.services[name].variables, config, release.encrypted or {}))
+    return {path: replace(mount, databases=directories, logins=logins) for path, mount in daemon.volume_mounts.items()}
 
 
 def _find_logins(
@@ -52,10 +49,11 @@ def _find_logins(
             yield name, fingerprints[config.secret_environ[name]]
 
 
-def limit_databases(
-    project: Project, release: BuiltRelease, warn: Callable[[str], None], read_files: ReadFiles = read_image_files
-) -> BuiltRelease:
-    """Take `start-first` from databases, which no node would obey. Raises DeployFailed for replicas."""
+def find_start_first_databases(
+    project: Project, release: BuiltRelease, read_files: ReadFiles = read_image_files
+) -> dict[str, str]:
+    """Return a warning for each database with `start-first`, which no node obeys. Raises DeployFailed for replicas."""
+    warnings = {}
     for name, declared in release.spec.declared("daemons").items():
         if name not in project.spec.services:
             continue
@@ -70,12 +68,11 @@ def limit_databases(
             from manor.model.rules.one_writer import scaling_refusal
 
             raise DeployFailed(f"{at}: {scaling_refusal(name, volume)}")
-        release = release.with_spec(release.spec.with_update_order(name, None))
-        warn(
+        warnings[name] = (
             f"{at}: warning: `{name}` stops before its successor starts, because two database servers would corrupt"
             f" the volume `{volume}`; remove `order: start-first` from it"
         )
-    return release
+    return warnings
 
 
 def review_dumps(release: BuiltRelease) -> Iterator[str]:

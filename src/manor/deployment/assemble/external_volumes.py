@@ -1,23 +1,13 @@
-"""Record in a release which volumes are `external`, so that `manor down -v` keeps them without the Compose file."""
+"""Read from a release which volumes are `external`, so that `manor down -v` keeps them without the Compose file."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from manor.compose.mounts import external_volumes, volume_name
-from manor.compose.parser.model import Project
 from manor.deployment.queries import fetch_release
 from manor.http.client import Client
 from manor.model.documents import convert_leniently
-from manor.model.release import ReleaseSpec
 from manor.model.schedule_parts import RolePart
-
-
-def external_volumes_after(project: Project, earlier: ReleaseSpec) -> list[str]:
-    """Return the project's external volumes, with those of its `earlier` release that no active service mounts."""
-    mounted = {volume_name(project, key) for key in project.spec.volumes}
-    unmounted = set(earlier.external_volumes) - mounted
-    return sorted(str(name) for name in unmounted.union(external_volumes(project)))
 
 
 def fetch_external_volumes(agent: Client, name: str, role: RolePart) -> list[str]:

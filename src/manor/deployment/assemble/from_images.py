@@ -1,8 +1,9 @@
-"""Make the first form of a release from a role's release file and its built images."""
+"""Join a compiled project, or a role's release file, with its built images. `finish.py` is the next step."""
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import posixpath
 from collections.abc import Mapping
 from functools import partial
@@ -11,43 +12,71 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from manor.compose.compiler import CompiledProject, explain_finding, role_position
+from manor.compose.parser.model import Project
+from manor.compose.service import KeyPath
+from manor.compose.yaml_output import scalars_as_text
 from manor.config import nodes
 from manor.config.dialect import VERWALTER
-from manor.config.errors import ConfigError
+from manor.config.errors import ConfigError, Problem
 from manor.config.loader import parse
 from manor.config.plain_data import core_value
 from manor.delivery.releases import read_release
 from manor.delivery.source import find_source
+from manor.deployment.file_times import mounted_paths
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, SecretFile, Secrets
 from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
-from manor.model.rules.releases import declaration_problems
+from manor.model.rules.releases import declaration_problems, declared_role
 from manor.model.versions import Version
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.query_check import promql_problems
 from manor.volumes.mounts import HOST, VolumeMount
 
 
+def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole) -> BuiltRelease:
+    """Return a compiled project's release with the built images that `role` names. Raises DeployFailed, ConfigError."""
+    spec = ReleaseSpec.read({**compiled.spec.document, "role": scalars_as_text(compiled.spec.role)})
+    release = _with_images(compiled.root, compiled.name, role, spec)
+    # Unlike the compiler's check, this one sees the orphans and the images' own volumes.
+    try:
+        problems = _role_problems(declared_role(spec.role, (), ()), release.contents())
+    except ConfigError as error:
+        problems = [(problem.path, problem.text) for problem in error.problems]
+    if problems:
+        raise ConfigError([Problem(role_position(project, path), text) for path, text in problems])
+    services = release.spec.services
+    mounted = {
+        services[name].image: mounted_paths(compiled.containers[container]["setup"], compiled.root)
+        for name, container in compiled.images.items()
+    }
+    return dataclasses.replace(release, explain=partial(explain_finding, project), mounted=mounted)
+
+
 def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
-    """Assemble a role's release from its built images. Raises DeployFailed, ConfigError."""
+    """Assemble the release of a role in manor.yaml from its built images. Raises DeployFailed, ConfigError."""
     image_name, image = _find_image(directory, name, role.image)
     document = {} if role.release is None else read_release(directory / role.release, image_name)
     declares = isinstance(document.get("role"), dict)
     if role.release is None or (declares and not document.keys() & {"daemons", "commands"}):
         document |= all_processes(find_source(image).root, image_name, name)
-    images = {process: _find_image(directory, name, reference) for process, reference in role.images.items()}
-    spec = ReleaseSpec.read(document)
-    release = BuiltRelease(name, role, image, image_name, spec, other_images=dict(images.values()))
-    for process, (own_name, own_image) in images.items():
-        spec = _with_own_image(spec, process, own_name, release.source_of(own_image).root)
-    release = release.with_spec(spec.map_services(partial(_with_volumes_and_ports, release)))
+    release = _with_images(directory, name, role, ReleaseSpec.read(document))
     if not declares or role.release is None:
         return release
     declaration = read_declaration(directory / role.release, release.contents())
     return release.with_spec(replace(release.spec, role=declaration))
+
+
+def _with_images(directory: Path, name: str, role: ProjectRole, spec: ReleaseSpec) -> BuiltRelease:
+    image_name, image = _find_image(directory, name, role.image)
+    images = {process: _find_image(directory, name, reference) for process, reference in role.images.items()}
+    release = BuiltRelease(name, role, image, image_name, spec, other_images=dict(images.values()))
+    for process, (own_name, own_image) in images.items():
+        spec = _with_own_image(spec, process, own_name, release.source_of(own_image).root)
+    return release.with_spec(spec.map_services(partial(_with_volumes_and_ports, release)))
 
 
 def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
@@ -129,7 +158,11 @@ def read_declaration(file: Path, contents: Version | None = None) -> Any:
     assert isinstance(parsed.root, nodes.Mapping)
     parsed.root = next(value for key, value in parsed.root.entries if key.text == "role")
     document = parsed.load(Role)
-    mismatches = () if contents is None else declaration_problems(document.value, contents)
-    if problems := [*mismatches, *promql_problems(document.value)]:
+    if problems := _role_problems(document.value, contents):
         raise ConfigError([document.problem(*problem) for problem in problems])
     return core_value(document.root, [], typed=False)
+
+
+def _role_problems(role: Role, contents: Version | None) -> list[tuple[KeyPath, str]]:
+    mismatches = () if contents is None else declaration_problems(role, contents)
+    return [*mismatches, *promql_problems(role)]

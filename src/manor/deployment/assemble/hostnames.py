@@ -13,7 +13,7 @@ from manor.compose.process import HOSTNAME
 from manor.compose.spec import ProjectSpec
 from manor.deployment.queries import fetch_release
 from manor.http.client import Client
-from manor.model.release import HostnameRecord, ReleaseSpec, ServiceRecord
+from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.responses import InstanceInfo, RoleInfo
 
 
@@ -37,10 +37,6 @@ def find_kept_hostnames(
         if hostname is not None and HOSTNAME.fullmatch(hostname):
             kept[service] = hostname
     return kept
-
-
-def hostname_record(project: ProjectSpec, service: str, kept: Mapping[str, str]) -> HostnameRecord:
-    return HostnameRecord(stated=str(project.services[service].hostname or ""), kept=kept.get(service))
 
 
 def describe_kept_hostnames(release: ReleaseSpec, running: ReleaseSpec) -> Iterator[str]:

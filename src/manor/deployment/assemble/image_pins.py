@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.compose.compiler import NativeProject
+from manor.compose.compiler import CompiledProject
 from manor.compose.current_tags import CurrentTags
 from manor.compose.image_steps import image_sources
 from manor.compose.service import Service
@@ -35,7 +35,7 @@ class ImagePins:
     """The pins of one deployment that follows the release `earlier`. Dictionaries are by base container."""
 
     def __init__(
-        self, native: NativeProject, earlier: ReleaseSpec, cache: Path, builder_architecture: str | None = None
+        self, native: CompiledProject, earlier: ReleaseSpec, cache: Path, builder_architecture: str | None = None
     ) -> None:
         self._builder_architecture = builder_architecture
         self._native = native
@@ -82,10 +82,6 @@ class ImagePins:
     @property
     def pinned_names(self) -> list[str]:
         return sorted({pin.name for applied in self._applied.values() for pin in applied.values()})
-
-    def record(self, release: BuiltRelease) -> list[str]:
-        """Return only the tags of `record_digests`. Kept for existing callers."""
-        return self.record_digests(release)[1]
 
     def record_digests(self, release: BuiltRelease) -> tuple[BuiltRelease, list[str]]:
         """Return the release with its images' digests, and the tags for which it may not have the cluster's image."""

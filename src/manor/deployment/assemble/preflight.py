@@ -18,7 +18,7 @@ from manor.client.conditions.nodes import (
     may_elect,
 )
 from manor.client.connection import Connection
-from manor.compose.compiler import NativeProject, explain_finding
+from manor.compose.compiler import CompiledProject, explain_finding
 from manor.compose.parser.model import Project
 from manor.delivery.releases import read_release
 from manor.deployment.assemble.from_images import read_declaration
@@ -41,12 +41,12 @@ from manor.model.rules.releases import declared_role
 _COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
 
 
-def check_project(reads: Connection, project: Project, native: NativeProject) -> list[str]:
+def check_project(reads: Connection, project: Project, native: CompiledProject) -> list[str]:
     """Check a Compose project against the cluster, and return a line for each service that cannot be placed."""
     require_majority(reads)
-    require_known_options(reads, native.release["role"])
+    require_known_options(reads, native.spec.role or {})
     check_replication(
-        reads, native.name, native.release["role"], lambda name: str(project.at("volumes", name, "x-manor"))
+        reads, native.name, native.spec.role or {}, lambda name: str(project.at("volumes", name, "x-manor"))
     )
     present = fetch_role(reads, native.name)
     if present.is_in_roles_file:
@@ -58,7 +58,7 @@ def check_project(reads: Connection, project: Project, native: NativeProject) ->
         hosts[service] = {present.volumes[name] for name in names if name in present.volumes}
     return [
         f"{project.at('services', service, *_COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
-        for service, obstacle in find_obstacles(reads, native.name, native.release["role"], hosts)
+        for service, obstacle in find_obstacles(reads, native.name, native.spec.role or {}, hosts)
     ]
 
 
@@ -108,7 +108,7 @@ def _draft(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
     return BuiltRelease(name, role, directory, "", ReleaseSpec(role=declaration))
 
 
-def _check_default_sandbox(reads: Connection, project: Project, native: NativeProject) -> None:
+def _check_default_sandbox(reads: Connection, project: Project, native: CompiledProject) -> None:
     default = fetch_default_sandbox(reads)
     if native.name in default.own_sandboxes or (sandbox := default.parse_config()) is None:
         return

@@ -24,7 +24,7 @@ from manor.features import Feature
 from manor.volumes.pin import read_pins
 
 if TYPE_CHECKING:
-    from manor.compose.compiler import NativeProject
+    from manor.compose.compiler import CompiledProject
 
 
 class Safeguard:
@@ -51,7 +51,7 @@ class Safeguard:
         """Check native roles before the build. Only their images tell which volumes they use."""
         self.confirm([hazard for name in names for hazard in self._source_hazards(name, has_volumes=False)])
 
-    def check_project(self, project: NativeProject, *, is_named: bool, compose_file: str | None = None) -> None:
+    def check_project(self, project: CompiledProject, *, is_named: bool, compose_file: str | None = None) -> None:
         """Check a Compose project before the build. `is_named`: on the command line, as for a second environment."""
         self._origin = msgspec.structs.replace(self._origin, compose_file=compose_file)
         name = project.name

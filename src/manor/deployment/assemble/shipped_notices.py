@@ -13,7 +13,7 @@ from manor.compose.bind_sources import BindSources
 from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
-from manor.delivery.project_section import DATA, FileCounts
+from manor.delivery.project_section import DATA, FileCounts, MountRecord
 from manor.deployment.release import BuiltRelease
 from manor.model.release import ReleaseSpec
 
@@ -34,8 +34,8 @@ def review_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: 
         )
 
 
-def record_file_counts(release: BuiltRelease, sources: BindSources) -> BuiltRelease:
-    """Record the file counts of writable directories in a built release, for `plan/lacking_files.py`."""
+def counted_mounts(release: BuiltRelease, sources: BindSources) -> list[MountRecord]:
+    """Return the release's mounts with the file counts of writable directories, for `plan/lacking_files.py`."""
     volumes = sources.undeclared_directories()
     counts = {}
     for source, files in _files_by_source(release).items():
@@ -43,11 +43,7 @@ def record_file_counts(release: BuiltRelease, sources: BindSources) -> BuiltRele
         if volume is not None:
             tracked = {f"{source}/{path}" for path in tracked_files(source)}
             counts[volume] = FileCounts(total=len(files), untracked=len(files - tracked))
-    spec = release.spec
-    if spec.project is None or not counts:
-        return release
-    records = [replace(record, counts=counts.get(record.volume)) for record in spec.mounts]
-    return release.with_spec(replace(spec, project=replace(spec.project, mounts=records)))
+    return [replace(record, counts=counts.get(record.volume)) for record in release.spec.mounts]
 
 
 def _databases_with_wal(release: BuiltRelease) -> Iterator[Path]:

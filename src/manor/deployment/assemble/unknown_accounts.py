@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
-from manor.compose.compiler import NativeProject
+from manor.compose.compiler import CompiledProject
 from manor.compose.parser.model import Project
 from manor.config.errors import visible
 from manor.container.accounts import UnknownAccount, find_account
@@ -15,7 +15,7 @@ from manor.deployment.assemble.build_images import is_up_to_date
 from manor.deployment.release import DeployFailed
 
 
-def require_accounts(project: Project, native: NativeProject, vagga_file: Path) -> None:
+def require_accounts(project: Project, native: CompiledProject, vagga_file: Path) -> None:
     """Raise DeployFailed if a service names an account that its base image, as built here, lacks."""
     for name, service in project.spec.services.items():
         if name not in native.images:

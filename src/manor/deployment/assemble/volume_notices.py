@@ -7,14 +7,12 @@ import os
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
-from msgspec.structs import replace
-
-from manor.compose.compiler import NativeProject
+from manor.compose.compiler import CompiledProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
-from manor.deployment.release import BuiltRelease
+from manor.deployment.release import BuiltRelease, BuiltService
 from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.model.release import ReleaseSpec, ServiceRecord
 
@@ -23,24 +21,21 @@ ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount poi
 
 def preview_volumes(
     project: Project,
-    native: NativeProject,
+    native: CompiledProject,
     expected: ExpectedVolumes,
     current: ReleaseSpec,
     existing: Collection[str],
 ) -> Iterator[str]:
     """Yield those notices of `describe_volumes` that are known before the build."""
-    for name in filter(expected.__contains__, native.release["daemons"]):
+    for name in filter(expected.__contains__, native.spec.daemons):
         yield from _mount_notices(project, name, expected[name], existing)
 
 
-def record_seeds(release: BuiltRelease) -> BuiltRelease:
-    """Record what the images have at the mount points of their volumes, for the next deployment to compare."""
-    changed = {}
-    for name, daemon, root, config in release.built(release.spec.daemons):
-        digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
-        seeds = {volume: digest for volume, digest in digests if digest}
-        changed[name] = replace(daemon, seeds={**daemon.seeds, **seeds})
-    return release.with_daemons(changed)
+def seed_digests(service: BuiltService) -> dict[str, str]:
+    """Return a digest of what the image has at the mount point of each volume, for the next deployment to compare."""
+    _, record, root, config = service
+    digests = ((volume, _digest_below(root, config, path)) for path, volume in _seeded_volumes(config))
+    return {**record.seeds, **{volume: digest for volume, digest in digests if digest}}
 
 
 def describe_volumes(

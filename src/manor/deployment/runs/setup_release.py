@@ -39,7 +39,7 @@ def restrict_release(release: ReleaseSpec, started: Collection[str]) -> ReleaseS
         name: _without(options, "schedule", "timezone", *(() if name in jobs else ("before-deploy", "after")))
         for name, options in release.declared("commands").items()
     }
-    update = (release.role or {})["update"]
+    update = release.update_options
     steps = [step for step in update.get("steps", ()) if step.get("run") in jobs]
     in_use = {volume for name, daemon in release.daemons.items() if name in started for volume in daemon.named_volumes}
     backups = {volume: backup for volume, backup in release.declared("backups").items() if volume in in_use}

@@ -10,16 +10,15 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
+from manor.compatibility.retired.release_passes import limit_databases, record_seeds
 from manor.compose.mounts import external_volumes
 from manor.compose.parser.model import Project
+from manor.compose.records import hostname_record, image_source
 from manor.compose.spec import ProjectSpec
 from manor.delivery.project_section import MountRecord
-from manor.deployment.assemble.databases import limit_databases
 from manor.deployment.assemble.from_images import find_volume_mounts
-from manor.deployment.assemble.hostnames import hostname_record
-from manor.deployment.assemble.image_sources import image_source
 from manor.deployment.assemble.overlap_room import fit_updates
-from manor.deployment.assemble.volume_notices import describe_volumes, record_seeds
+from manor.deployment.assemble.volume_notices import describe_volumes
 from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.container import ContainerConfig
 from manor.model.release import ReleaseSpec
