@@ -17,7 +17,6 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.measure import Row, Size, seconds
-from manor.cantal import footprint
 from manor.cantal.archive.archive import SEGMENT_INTERVALS, Archive
 from manor.cantal.archive.metrics import ARCHIVED, ArchivedMetric
 from manor.cantal.archive.rollup import RESOLUTION_MS, Rollup
@@ -29,6 +28,7 @@ from manor.cantal.promql.engine import Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
+from manor.kernel.heap import trim
 from manor.verwalter.ingress.metrics import BUCKETS_S
 
 DAY_MS = 86_400_000
@@ -116,7 +116,7 @@ def _new_store() -> Store:
 
 
 def _memory_mib(field: str) -> float:
-    footprint.trim()  # as the agent does every 20 s
+    trim()  # as the agent does every 20 s
     return int(Path("/proc/self/status").read_text().partition(f"{field}:")[2].split()[0]) / 1024
 
 

@@ -21,8 +21,9 @@ from manor.config.errors import ManorError
 from manor.demo.wait import wait_until
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master
+from manor.model.backup_status import LATE_AFTER_MS
 from manor.verwalter.backup_files import read_backup_status
-from manor.verwalter.health.backup_errors import LATE_AFTER_MS, describe_backup_errors
+from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import RestorePoint
 from tests.backup.places import ROOT, node_at

@@ -19,14 +19,8 @@ from manor.lithos import events as e
 from manor.lithos.formats.container import HttpProbe, Probe, TcpPort
 from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
 from manor.lithos.slots import TRANSITIONS, Phase, Step, counts_as_failure
-from manor.lithos.supervisor import (
-    HOLD_WITHIN_S,
-    MISSING_AWAITED_S,
-    REFUSED_AGAIN_S,
-    REMOVALS_MAX,
-    SLOW_START_S,
-    Supervisor,
-)
+from manor.lithos.supervisor import HOLD_WITHIN_S, MISSING_AWAITED_S, REMOVALS_MAX, SLOW_START_S, Supervisor
+from manor.lithos.transitions.starting import REFUSED_AGAIN_S
 from manor.lithos.validation.results import Address, Broken, DesiredState, Instance
 from tests.lithos.desired_state import entry, instance, wanted
 

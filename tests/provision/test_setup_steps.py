@@ -26,6 +26,7 @@ from manor.http.client import NoConnection
 from manor.provision import node_config, on_node, packages, preflight, setup
 from manor.provision.node_state import NodeState
 from manor.provision.packages import Package
+from manor.provision.remote import RemoteFailed
 from manor.provision.setup import next_step
 from manor.provision.ssh_nodes import SshNodes
 
@@ -134,7 +135,7 @@ def test_a_host_stays_in_the_list_until_its_cluster_has_forgotten_it(
     """Else nobody could say it again, and the dead one counted in every majority."""
     hosts = tuple(Host(login=name, name=name, address="") for name in ("web1", "web2"))
     cluster = Cluster("c", tmp_path, ClusterFile(hosts=hosts))
-    remote = SimpleNamespace(run=lambda *_, **__: (_ for _ in ()).throw(clusters.RemoteFailed("web2: no answer")))
+    remote = SimpleNamespace(run=lambda *_, **__: (_ for _ in ()).throw(RemoteFailed("web2: no answer")))
     monkeypatch.setattr(Cluster, "remote", lambda *_: remote)
     reach_machines(monkeypatch)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: (_ for _ in ()).throw(NoConnection("web1 is busy")))

@@ -7,7 +7,8 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from manor.vagga.image_store.oci_layout import MANIFEST, PLAIN, host_architecture
+from manor.vagga.image_store.oci_layout import MANIFEST, PLAIN
+from manor.vagga.image_store.platforms import host_architecture
 
 
 def layer(*entries):

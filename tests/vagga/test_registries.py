@@ -8,8 +8,8 @@ import zstandard
 
 from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.errors import PreparationError
-from manor.vagga.image_store.oci_layout import INDEX, host_architecture, read_layout
-from manor.vagga.image_store.platforms import Platform, best_match, parse_platform
+from manor.vagga.image_store.oci_layout import INDEX, read_layout
+from manor.vagga.image_store.platforms import Platform, best_match, host_architecture, parse_platform
 from manor.vagga.inputs import downloads, registry_config
 from manor.vagga.inputs.downloads import Fetcher
 from manor.vagga.inputs.file_digests import ProjectFiles

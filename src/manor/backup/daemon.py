@@ -12,7 +12,7 @@ from manor.backup import deferred, drill, due, sets
 from manor.backup.continuous import maintenance, service
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.drill_lock import volumes_being_read
-from manor.backup.due import RETRY_AFTER_MS as RETRY_AFTER_MS
+from manor.backup.due import RETRY_AFTER_MS
 from manor.backup.due import is_due as is_due
 from manor.backup.journal import logging_errors
 from manor.backup.leader_contact import is_cut_off

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from manor import VERSION
-from manor.cantal import addresses, agent_config, footprint
+from manor.cantal import addresses, agent_config
 from manor.cantal.alerting.config import AlertsConfig, Receiver, read_added_receivers, read_announced_receivers
 from manor.cantal.alerts_api import AlertsApi
 from manor.cantal.api import AgentApi
@@ -36,7 +36,9 @@ from manor.http.api_style import FORGIVING
 from manor.http.h11_server import Server
 from manor.http.service import Service
 from manor.http.static_files import APPLICATION, single_page_application
+from manor.kernel.heap import trim
 from manor.kernel.sd_notify import notify, watchdog_interval_s
+from manor.kernel.startup import preload_http_client
 from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.trust.requests import RequestVerifier
 from manor.trust.tokens import TOKENS_FILE, Tokens
@@ -78,7 +80,7 @@ class AgentProcess:
         self._begun_with = self._directory.agent
         self._tell_problems()
         if not all(isinstance(config, StatsdConfig) for config in self._directory.exchange.values()):
-            footprint.preload_http_client()
+            preload_http_client()
         self._keys = ClusterKeys.read(options.cluster_key_file) if options.cluster_key_file is not None else None
         self._tokens = Tokens.read(options.api_token_file) if options.api_token_file is not None else None
         series = self._directory.agent.series
@@ -201,7 +203,7 @@ class AgentProcess:
                 elif watchdog_interval_s() is not None:
                     notify("WATCHDOG=1")
                 if tick.number // TRIM_EVERY_TICKS != last // TRIM_EVERY_TICKS:
-                    footprint.trim()
+                    trim()
                     if self._collector.archive is not None:
                         self._collector.archive.peers = [member.name for member in self._members() if member.available]
                 last = tick.number

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.kernel.heap import trim as trim
 from manor.kernel.heap import use_one_arena
 from manor.kernel.startup import import_with_environment
-from manor.kernel.startup import preload_http_client as preload_http_client
 
 _NUMPY_ENVIRONMENT: Final = {
     "OPENBLAS_NUM_THREADS": "1",  # otherwise one idle thread per CPU

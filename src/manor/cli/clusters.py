@@ -1,24 +1,22 @@
 """The saved clusters of `manor.provision`, as the commands use them."""
 
+from manor.client.wait import QUICK_S
+from manor.ports import VERWALTER_PORT
 from manor.provision.clusters import (
     CANTAL_PORT,
     DEFAULT,
     LEADERLESS_MAX,
     NAME,
-    QUICK_S,
     SSH_VARIABLE,
-    THIS_MACHINE,
-    VERWALTER_PORT,
     Cluster,
     ClusterFile,
     Host,
     NoCluster,
-    Remote,
-    RemoteFailed,
-    WireguardPeer,
     home,
     kept,
 )
+from manor.provision.remote import THIS_MACHINE, Remote, RemoteFailed
+from manor.provision.wireguard_peer import WireguardPeer
 
 __all__ = [
     "CANTAL_PORT",

@@ -17,7 +17,7 @@ import fcntl
 import os
 import select
 
-from manor.kernel.user_namespaces import write_maps as write_maps
+from manor.kernel.user_namespaces import write_maps
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

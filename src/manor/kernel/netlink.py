@@ -13,9 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import namespaces
-from manor.kernel.netlink_messages import HEADER as HEADER
-from manor.kernel.netlink_messages import receive_messages as receive_messages
-from manor.kernel.rtnetlink import NAME_BYTES_MAX as NAME_BYTES_MAX
 from manor.kernel.rtnetlink import (
     SCOPE_LINK,
     Change,

@@ -27,11 +27,9 @@ from manor.lithos.events import Actions
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.final_exits import FinalExit
 from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
-from manor.lithos.policies import FIRST_PROBES_S as FIRST_PROBES_S
 from manor.lithos.policies import is_restarted, longest_stop_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed
 from manor.lithos.transitions import exits, readiness, saving, starting, stopping, stores
-from manor.lithos.transitions.starting import REFUSED_AGAIN_S as REFUSED_AGAIN_S
 from manor.lithos.validation.results import Address, DesiredState, Instance
 
 MISSING_AWAITED_S: Final = 60.0  # how long an entry waits for one that does not exist

@@ -21,17 +21,14 @@ from typing import Any, Final
 import msgspec
 
 from manor.client.options import read_token
-from manor.client.wait import QUICK_S as QUICK_S
-from manor.client.wait import Waiting, announce_if_slow, retry
+from manor.client.wait import QUICK_S, Waiting, announce_if_slow, retry
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
 from manor.ports import CANTAL_PORT as CANTAL_PORT
-from manor.ports import VERWALTER_PORT as VERWALTER_PORT
-from manor.provision.remote import THIS_MACHINE as THIS_MACHINE
-from manor.provision.remote import Remote as Remote
-from manor.provision.remote import RemoteFailed as RemoteFailed
-from manor.provision.wireguard_peer import WireguardPeer as WireguardPeer
+from manor.ports import VERWALTER_PORT
+from manor.provision.remote import THIS_MACHINE, Remote
+from manor.provision.wireguard_peer import WireguardPeer
 
 DEFAULT: Final = "default"
 SSH_VARIABLE: Final = "MANOR_SSH_COMMAND"

@@ -14,8 +14,10 @@ from manor.client.wait import Done, Outcome, Say, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
-from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Cluster, Host, RemoteFailed
+from manor.ports import VERWALTER_PORT
+from manor.provision.clusters import CANTAL_PORT, Cluster, Host
 from manor.provision.errors import SetupFailed, WireguardUnusable
+from manor.provision.remote import RemoteFailed
 
 T = TypeVar("T")
 

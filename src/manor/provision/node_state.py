@@ -23,7 +23,7 @@ from manor.provision.keyring import (
     with_file,
 )
 from manor.provision.record import Record, merge_records, parse_tokens, with_tokens, without_tokens
-from manor.trust.node_name import SETUP_OPTIONS as SETUP_OPTIONS
+from manor.trust.node_name import SETUP_OPTIONS
 from manor.trust.tokens import TokenEntry
 
 RECORD: Final = "/etc/manor/cluster.json"

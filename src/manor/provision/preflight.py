@@ -9,10 +9,11 @@ from typing import Final
 
 from manor.delivery.progress import Display
 from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
+from manor.ports import VERWALTER_PORT
 from manor.provision.clones import NEW_ID
-from manor.provision.clusters import CANTAL_PORT, VERWALTER_PORT, Remote
-from manor.provision.errors import SetupFailed as SetupFailed
+from manor.provision.clusters import CANTAL_PORT
 from manor.provision.packages import Package
+from manor.provision.remote import Remote
 from manor.provision.requirements import Unmet, find_unmet
 from manor.shell import shell_script
 

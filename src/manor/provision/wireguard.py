@@ -18,10 +18,12 @@ from typing import Final
 
 from manor.delivery.progress import Display
 from manor.provision.addresses import is_private
-from manor.provision.clusters import Cluster, Host, RemoteFailed, WireguardPeer
-from manor.provision.errors import WireguardUnusable
+from manor.provision.clusters import Cluster, Host
+from manor.provision.errors import SetupFailed, WireguardUnusable
 from manor.provision.joining import in_parallel
-from manor.provision.preflight import Facts, SetupFailed
+from manor.provision.preflight import Facts
+from manor.provision.remote import RemoteFailed
+from manor.provision.wireguard_peer import WireguardPeer
 from manor.shell import shell_script
 
 DEFAULT_NETWORK: Final = "10.212.0.0/16"

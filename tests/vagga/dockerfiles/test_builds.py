@@ -7,7 +7,8 @@ import pytest
 
 from manor.vagga.image_store.buildah_history import BUILDS_KEPT, BUILDS_MAX
 from manor.vagga.image_store.buildah_storage import COMMITTED
-from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
+from manor.vagga.image_store.oci_layout import BLOBS
+from manor.vagga.image_store.platforms import host_architecture
 from manor.vagga.image_store.sparse import size_of
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, with_archive_owners, write_project
 from tests.vagga.oci_images import layer, write_layout

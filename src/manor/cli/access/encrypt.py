@@ -5,7 +5,6 @@ from __future__ import annotations
 import getpass
 import sys
 
-from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
 from manor.deployment.queries import ENABLE, fetch_default_sandbox

@@ -6,7 +6,6 @@ import argparse
 import re
 from datetime import datetime, timedelta
 
-from manor.backup.history import format_time as format_time
 from manor.backup.restore_plan import END_OF_TIME_MS, RestoreRequest
 from manor.cli.data.fencing import confirm_and_fence
 from manor.client.snapshot import ClusterSnapshot

@@ -15,15 +15,13 @@ from manor.cli.confirmation import confirm
 from manor.cli.data.fencing import confirm_and_fence
 from manor.cli.findings import report_findings
 from manor.cli.listing import print_rows, warn_of_unknown
-from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.tables import ago
 from manor.config.errors import ManorError, NotFound
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.views.migrations import migration_warnings
-from manor.model.views.volumes import Inventory
-from manor.model.views.volumes import VolumeInfo as VolumeInfo
+from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.evidence import gather_evidence
 from manor.volume_operations.fencing import lifting_fences_on_failure

@@ -6,8 +6,9 @@ from collections.abc import Iterator, Sequence
 
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
-from manor.provision.clusters import Cluster, Remote
+from manor.provision.clusters import Cluster
 from manor.provision.preflight import Facts
+from manor.provision.remote import Remote
 from manor.provision.wireguard import ssh_destination
 
 

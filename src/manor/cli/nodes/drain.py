@@ -6,8 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from manor.client.conditions.nodes import DRAINED_WITHIN_S as DRAINED_WITHIN_S
-from manor.client.conditions.nodes import drains_within_s
+from manor.client.conditions.nodes import DRAINED_WITHIN_S, drains_within_s
 from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import SETTLED_STATES
 from manor.client.connection import Connection

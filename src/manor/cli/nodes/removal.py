@@ -19,10 +19,9 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.findings import report_findings
-from manor.cli.nodes.drain import DRAINED_WITHIN_S as DRAINED_WITHIN_S
 from manor.cli.nodes.drain import wait_for_moves
 from manor.client import changes
-from manor.client.conditions.nodes import node_drained, node_left
+from manor.client.conditions.nodes import DRAINED_WITHIN_S, node_drained, node_left
 from manor.client.connection import Connection, act
 from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import ClusterSnapshot

@@ -13,7 +13,7 @@ from manor.provision import wireguard
 from manor.provision.clusters import DEFAULT, Cluster
 from manor.provision.members import refresh_members
 from manor.provision.planning import SetupOptions
-from manor.provision.setup import setup as setup
+from manor.provision.setup import setup
 
 
 def _proxies(text: str) -> TrustedProxies:

@@ -20,7 +20,7 @@ from manor.client.clocks import compare_with_this_computer
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy
 from manor.client.tables import plain
-from manor.client.wait import announce_if_slow, awaited_response, queried_node, retry
+from manor.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
@@ -28,7 +28,7 @@ from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
 from manor.model.views.backup_notices import backup_notices
-from manor.provision.clusters import QUICK_S, Host
+from manor.provision.clusters import Host
 
 REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}

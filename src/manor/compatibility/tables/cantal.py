@@ -49,6 +49,8 @@ CHANGES = Changes(
         "cantal.fanout.node:answer": "execute_request",
         "cantal.fanout.split:Answers": "MergedResults",
         "cantal.fanout.split:Nowhere": "NoLocalData",
+        "cantal.footprint:preload_http_client": "kernel.startup:preload_http_client",
+        "cantal.footprint:trim": "kernel.heap:trim",
         "cantal.gossip.anti_entropy:TableExchange": "AntiEntropy",
         "cantal.gossip.broadcast:Telling": "Broadcaster",
         "cantal.gossip.broadcast_queue:NewsQueue": "BroadcastQueue",

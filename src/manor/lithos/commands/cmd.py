@@ -21,7 +21,7 @@ from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.commands.detach import fork_to_background
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
-from manor.lithos.commands.stop import stop_commands, stop_on_hangup, was_stopped
+from manor.lithos.commands.stop import stop_commands, stop_on_hangup
 from manor.lithos.errors import Fatal, StartRefused
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.job_results import write_job_result
@@ -45,6 +45,7 @@ from manor.lithos.instance.start import (
     start,
     with_oom_cause,
 )
+from manor.lithos.instance.stop_marker import was_stopped
 from manor.lithos.instance.terminal_access import lent_terminal
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config

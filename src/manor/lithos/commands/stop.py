@@ -22,7 +22,6 @@ from manor.lithos.formats.running_commands import command_records
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.database_stop import SCRIPT_ENDS_WITHIN_S, MemoryServers
 from manor.lithos.instance.stop_marker import mark_stopped
-from manor.lithos.instance.stop_marker import was_stopped as was_stopped
 from manor.volumes.unsaved import KilledServer
 
 POLL_S: Final = 0.05

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from manor.kernel.tcp_sockets import listening_sockets
-from manor.kernel.tcp_sockets import tcp_tables as tcp_tables
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.state import Record
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts

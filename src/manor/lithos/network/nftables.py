@@ -9,6 +9,7 @@ from typing import Final
 
 from manor.config.program_errors import first_errors
 from manor.kernel import netlink
+from manor.kernel.netlink_messages import receive_messages
 
 NFT_WITHIN_S: Final = 30.0
 
@@ -43,7 +44,7 @@ def saw_deletion(events: socket.socket) -> bool:
     deleted = False
     while True:
         try:
-            deleted |= any(kind in _DELETIONS for kind, _ in netlink.receive_messages(events))
+            deleted |= any(kind in _DELETIONS for kind, _ in receive_messages(events))
         except BlockingIOError:
             return deleted
         except OSError:  # events were lost

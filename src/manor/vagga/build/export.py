@@ -23,18 +23,11 @@ from manor.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import UsageError, cleanup_on_signal
 from manor.vagga.image_store.layers import walk_files
-from manor.vagga.image_store.oci_layout import (
-    BLOBS,
-    GZIPPED,
-    LAYOUT,
-    MANIFEST,
-    PLAIN,
-    add_blob,
-    host_architecture,
-)
+from manor.vagga.image_store.oci_layout import BLOBS, GZIPPED, LAYOUT, MANIFEST, PLAIN, add_blob
+from manor.vagga.image_store.platforms import host_architecture
 from manor.vagga.image_store.store import Image, locked
 from manor.vagga.inputs.downloads import run_host
-from manor.vagga.steps.build_root import PATH
+from manor.vagga.steps.search_path import PATH
 
 if TYPE_CHECKING:
     from manor.vagga.build.image_lookup import Images

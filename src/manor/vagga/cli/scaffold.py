@@ -19,7 +19,7 @@ from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.manifests import parse_toml, table
 from manor.vagga.inputs.node_project import INSTALL_SCRIPTS, NodeProject
 from manor.vagga.inputs.python_project import LOCK_FILES, expanded_lines
-from manor.vagga.steps.build_root import PATH
+from manor.vagga.steps.search_path import PATH
 
 DEBIAN_PYTHONS: Final = {"3.11.2": "bookworm", "3.13.5": "trixie"}
 DEBIAN_NODES: Final = {18: "bookworm", 20: "trixie"}

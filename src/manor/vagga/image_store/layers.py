@@ -24,10 +24,10 @@ import msgspec
 
 from manor.kernel import process, rooted_paths
 from manor.kernel.files import remove_tree, write_whole
-from manor.kernel.holes import sha256_of
+from manor.kernel.holes import copy_content, sha256_of
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.file_index import Entry, read_entries, unescape
-from manor.vagga.image_store.sparse import copy_content, stored_size
+from manor.vagga.image_store.sparse import stored_size
 from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
 from manor.vagga.warm_start.runner import lock_in_use
 

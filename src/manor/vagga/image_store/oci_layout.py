@@ -13,9 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.vagga.errors import PreparationError
-from manor.vagga.image_store.platforms import ARCHITECTURES as ARCHITECTURES
-from manor.vagga.image_store.platforms import Platform, best_match, without_variant
-from manor.vagga.image_store.platforms import host_architecture as host_architecture
+from manor.vagga.image_store.platforms import Platform, best_match, host_architecture, without_variant
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 

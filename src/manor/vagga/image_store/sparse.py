@@ -5,10 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from manor.kernel.holes import BLOCK_BYTES as BLOCK_BYTES
-from manor.kernel.holes import copy_content as copy_content
 from manor.kernel.holes import has_holes
-from manor.kernel.holes import write_sparse as write_sparse
 
 
 def stored_size(status: os.stat_result) -> int:

@@ -24,8 +24,8 @@ from typing import IO, Final, Self, cast
 
 from manor.kernel import rooted_paths
 from manor.kernel.files import remove_tree
+from manor.kernel.holes import write_sparse
 from manor.vagga.errors import PreparationError, warn
-from manor.vagga.image_store.sparse import write_sparse
 
 ATTRIBUTE: Final = "SCHILY.xattr."
 WHITEOUT: Final = ".wh."  # in OCI layers `.wh.NAME` hides NAME, and `.wh..wh..opq` a directory's lower content

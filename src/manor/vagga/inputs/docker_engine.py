@@ -20,12 +20,12 @@ from typing import IO, Any, Final
 import msgspec
 
 from manor.config.program_errors import without_middle
+from manor.kernel.holes import write_sparse
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes
-from manor.vagga.image_store.oci_layout import BLOBS, host_architecture
-from manor.vagga.image_store.platforms import without_variant
-from manor.vagga.image_store.sparse import write_sparse
+from manor.vagga.image_store.oci_layout import BLOBS
+from manor.vagga.image_store.platforms import host_architecture, without_variant
 from manor.vagga.inputs.image_digests import DIGEST_FILE
 from manor.vagga.inputs.image_references import short_name
 from manor.vagga.redaction import Redactor

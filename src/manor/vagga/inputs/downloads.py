@@ -25,8 +25,7 @@ from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
-from manor.vagga.image_store.oci_layout import host_architecture
-from manor.vagga.image_store.platforms import skopeo_options
+from manor.vagga.image_store.platforms import host_architecture, skopeo_options
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.image_digests import PulledImage, image_id

@@ -14,7 +14,7 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.vagga.errors import PreparationError
-from manor.vagga.image_store.oci_layout import host_architecture
+from manor.vagga.image_store.platforms import host_architecture
 from manor.vagga.inputs.docker_engine import has_image
 from manor.vagga.inputs.downloads import Fetcher, run_host, store_login
 from manor.vagga.inputs.image_digests import PulledImage, find_pin

@@ -35,8 +35,9 @@ from manor.vagga.project.config import CMDLINE, IMAGE_COMMAND, Command
 from manor.vagga.project.volumes import DEFAULTS, Persistent, Tmpfs, Volume
 from manor.vagga.run.environ_file import decode_environ_file, parse_environ_file
 from manor.vagga.settings import expanded
-from manor.vagga.steps.build_root import HOST_FILES, PATH
+from manor.vagga.steps.build_root import HOST_FILES
 from manor.vagga.steps.image_config import resolve_user
+from manor.vagga.steps.search_path import PATH
 from manor.vagga.warm_start.plan_cache import cache_directory, state
 from manor.vagga.warm_start.runner import VIEW
 

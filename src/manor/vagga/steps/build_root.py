@@ -34,8 +34,7 @@ from manor.vagga.inputs.image_digests import PulledImage
 from manor.vagga.inputs.path_rules import below_work, normal
 from manor.vagga.redaction import Redactor, read_secrets, redact_urls
 from manor.vagga.settings import Settings, expanded
-from manor.vagga.steps.search_path import PATH as PATH
-from manor.vagga.steps.search_path import find_program
+from manor.vagga.steps.search_path import PATH, find_program
 from manor.vagga.warm_start.exec_errors import diagnose
 from manor.vagga.warm_start.runner import PROXIES, proxy_variables
 

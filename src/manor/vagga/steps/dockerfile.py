@@ -31,13 +31,12 @@ from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import (
     BLOBS,
     has_triggers,
-    host_architecture,
     link_as_layout,
     link_for_buildah,
     read_layout,
     read_triggers,
 )
-from manor.vagga.image_store.platforms import without_variant
+from manor.vagga.image_store.platforms import host_architecture, without_variant
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
@@ -61,7 +60,7 @@ from manor.vagga.inputs.private_directory import private_directory, remove_aband
 from manor.vagga.inputs.staged_context import StagedContext
 from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import Settings, expanded
-from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN, PATH
+from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN
 from manor.vagga.steps.buildah_cache import locked_cache, rebuild_key
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
 from manor.vagga.steps.dockerfile_context import (
@@ -73,6 +72,7 @@ from manor.vagga.steps.dockerfile_context import (
 )
 from manor.vagga.steps.files import InputChanged, copy_inputs
 from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
+from manor.vagga.steps.search_path import PATH
 from manor.vagga.steps.step import CacheInputs, Parts, Step
 
 if TYPE_CHECKING:

@@ -16,14 +16,11 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.container.accounts import DATABASE_BYTES_MAX as DATABASE_BYTES_MAX
-from manor.container.accounts import GROUPS_MAX as GROUPS_MAX
 from manor.container.accounts import Account, UnknownAccount, find_account
 from manor.kernel import rooted_paths
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
-from manor.vagga.steps.image_probes import STARTS_WITHIN_S as STARTS_WITHIN_S
 from manor.vagga.steps.image_probes import StartRules, command_probes, port_probes
 from manor.vagga.steps.search_path import PATH, find_program
 

@@ -10,8 +10,7 @@ import contextlib
 import time
 from typing import Final
 
-from manor.model.backup_status import LATE_AFTER_MS as LATE_AFTER_MS
-from manor.model.backup_status import UNSAFE, Continuity, FailureCause, NodeBackups, VolumeBackupStatus
+from manor.model.backup_status import LATE_AFTER_MS, UNSAFE, Continuity, FailureCause, NodeBackups, VolumeBackupStatus
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.errors import Errors
 

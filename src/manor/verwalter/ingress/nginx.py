@@ -16,7 +16,6 @@ from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.locations import domain_locations, http_definitions
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
-from manor.verwalter.ingress.upstreams import TRIES as TRIES
 
 PLAN_FILE: Final = "plan.json"
 STATUS_FILE: Final = "status.json"
