@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.model.reports import Sandbox
 from manor.volumes.operation import Operation, Phase, Step
 from manor.volumes.pin import VolumeLock, VolumePin
 from manor.volumes.policy.copies import left_at, lift_fences
@@ -51,7 +52,7 @@ def restoring(phase):
 def test_a_fence_ends_only_when_nothing_can_still_take_the_volume_away(fields, state, operations, generation):
     pins = {KEY: VolumePin(**{"host": "old", "ts": 5, **fields})}
     nodes = {
-        "old": SimpleNamespace(state=state, sandboxes={"site": {"fences": {"data": 100}}}),
+        "old": SimpleNamespace(state=state, sandboxes={"site": Sandbox(fences={"data": 100})}),
         "new": SimpleNamespace(state="alive", sandboxes={}),
     }
     lift_fences(pins, nodes, operations, 50, print)

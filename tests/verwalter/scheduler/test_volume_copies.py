@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.backup.model import excluded_volumes
+from manor.model.reports import Sandbox
 from manor.model.role_state import Parent, merge_cluster
 from manor.volumes.pin import Arrival, VolumePin
 from manor.volumes.policy.copies import stale_holders
@@ -215,6 +216,6 @@ def test_a_removal_can_be_sent_again_to_the_next_leader(play):
 
 def test_the_stale_copy_that_was_live_last_is_offered_first():
     arrivals = [Arrival(host="n3", generation=5), Arrival(host="n2", generation=9)]
-    node = SimpleNamespace(state="alive", sandboxes={"site": {"volumes": ["data"]}})
+    node = SimpleNamespace(state="alive", sandboxes={"site": Sandbox(volumes=["data"])})
     nodes = dict.fromkeys(["n1", "n2", "n3"], node)
     assert stale_holders("site/data", VolumePin(host="n2", ts=9, arrivals=arrivals), nodes) == ["n3", "n1"]

@@ -11,6 +11,7 @@ CHANGES = Changes(
         "model.network.service_map:SERVICE_MAP_BYTES_MAX": "lithos.formats.service_map_file:SERVICE_MAP_BYTES_MAX",
         "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
         "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
+        "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
         "model.schedule:Shelf": "ScheduleCache",
         "model.schedule:descent": "ancestors_of",
         "model.schedule:take_apart": "parse_result",
@@ -25,6 +26,19 @@ CHANGES = Changes(
     },
     forms={
         "model.ingress.routes:sandbox_problem": {"sandbox": "compatibility.retired.sandboxes:as_allowances"},
+        "model.rules.nodes:Node": {
+            "commands": "compatibility.retired.report_documents:commands",
+            "continuous_backups": "compatibility.retired.report_documents:continuous_backups",
+            "data_observations": "compatibility.retired.report_documents:data_observations",
+            "ingress": "compatibility.retired.report_documents:ingress",
+            "instances": "compatibility.retired.report_documents:instances",
+            "jobs": "compatibility.retired.report_documents:jobs",
+            "off_site_backups": "compatibility.retired.report_documents:off_site_backups",
+            "roles": "compatibility.retired.report_documents:roles",
+            "sandboxes": "compatibility.retired.report_documents:sandboxes",
+            "volume_operations": "compatibility.retired.report_documents:volume_operations",
+        },
+        "model.rules.role:RoleRound.is_on_probation": {"instance": "compatibility.retired.report_documents:instance"},
     },
     members={
         "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",

@@ -6,12 +6,11 @@ become ready. Without that evidence it has the whole `up-timeout`, as has every 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Final
-
-import msgspec
+from collections.abc import Collection, Iterator
+from typing import Final
 
 from manor.model.network.expected_ports import ListeningPorts
+from manor.model.reports import Instance
 from manor.model.role_state import Update
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
@@ -35,19 +34,19 @@ def note_failing_checks(role: RoleRound, update: Update) -> None:
             role.wake(evident_at)
             continue
         for host, instance in instances:
-            if instance.get("check_failed"):
+            if instance.check_failed:
                 remedy = "if it only needs longer, raise its `start_period`"
-                role.disproved.setdefault(daemon, f"fails its health check on {host}: {instance['error']}; {remedy}")
+                role.disproved.setdefault(daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
 
 
-def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Instance]]:
     """Yield the starting instances without a volume that have opened their predecessor's ports, with their nodes."""
     expected = expected_ports(role, daemon)
     if expected is None or role.state.slots[update.target].daemons[daemon].volumes:
         return
     for host, instance in reported_instances(role, daemon, update.target):
-        ports = msgspec.convert(instance.get("open_ports", {}), ListeningPorts)
-        if instance["state"] == "starting" and expected.listens_as_before(ports) and not instance.get("writes_to_host"):
+        ports = instance.open_ports or ListeningPorts()
+        if instance.state == "starting" and expected.listens_as_before(ports) and not instance.writes_to_host:
             yield host, instance
 
 

@@ -116,18 +116,18 @@ def _reload_wait_ms(node: Node, digest: int | None) -> int:
 
     `digest` is None until the routes have moved.
     """
-    if node.state == "dead" or node.ingress.get("is_enabled") is False:
+    if node.state == "dead" or not node.ingress.is_enabled:
         return 0
-    if not node.ingress.get("is_reloaded"):
+    if not node.ingress.is_reloaded:
         return _RELOAD_MS
-    if digest is not None and node.ingress.get("routes") == digest:
+    if digest is not None and node.ingress.routes == digest:
         return _RELOAD_MS if _is_rejected(node) else 0
     return _LATE_RELOAD_MS
 
 
 def _is_rejected(node: Node) -> bool:
     """Return whether the node has a fault that is not about one port, so that nginx may still have its old routes."""
-    return any(fault.get("port") is None for fault in node.ingress.get("faults") or ())
+    return any(fault.port is None for fault in node.ingress.faults)
 
 
 def _handovers(role: RoleRound) -> Iterator[_Handover]:

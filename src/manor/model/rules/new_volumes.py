@@ -167,7 +167,7 @@ class _Choice(msgspec.Struct, frozen=True, dict=True):
         shipped = {volume for setup in self.group.services.values() for volume in setup.shipped_volumes}
         sharing = hosts_of_sharers(role, shipped)
         nodes = _best(nodes, lambda node: node.host in sharing)
-        free_gib = {node.host: node.sandboxes.get(role.sandbox or "", {}).get("free_gib", 0) for node in nodes}
+        free_gib = {node.host: node.sandbox(role.sandbox).free_gib for node in nodes}
         if self.group.is_local:
             enough_gib = max(free_gib.values()) / 2
             owners = {(pin.host, key.partition("/")[0]) for key, pin in role.pins.items() if not pin.is_movable}

@@ -9,15 +9,26 @@ from typing import Any
 
 import msgspec
 
+from manor.model.backup_status import BackupReport
+from manor.model.data_observation import DataObservation
 from manor.model.declaration import Declaration, PortRange, holds
-from manor.model.reports import CONTAINER_FORMAT, STATE_FORMAT
+from manor.model.ingress.status import IngressStatus
+from manor.model.reports import CONTAINER_FORMAT, STATE_FORMAT, CommandContainer, Instance, Job, RoleReport, Sandbox
 from manor.model.role_state import Mode
+from manor.model.round_input import InputNode, InputReport
 from manor.model.schedule import ENTRY_SUFFIX
+from manor.volumes.operation import Progress
+from manor.volumes.pin import ContinuousBackup, OffSiteBackup
 from manor.volumes.replication import StorageReport
 
 ARCHITECTURE_FACT = "cpu_architecture"  # in a report's `machine`, as images name it; older nodes lack it
 READY = "ready"
 COMPLETED = "completed"  # it has exited with 0 and stays stopped
+
+_NO_REPORT = InputReport(instances={})
+_NO_BACKUPS = BackupReport()
+_NO_INGRESS = IngressStatus()
+_NO_SANDBOX = Sandbox()
 
 
 class Node(msgspec.Struct, frozen=True):
@@ -31,10 +42,10 @@ class Node(msgspec.Struct, frozen=True):
     labels: dict[str, str]
     capacity: Mapping[str, float]  # excludes reserved amounts; unlisted resources are unlimited
     reserved_ports: tuple[PortRange, ...]
-    sandboxes: Mapping[str, Mapping[str, Any]]
-    instances: Mapping[str, Mapping[str, Any]] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos
-    jobs: Mapping[str, Mapping[str, Any]]
-    roles: Mapping[str, Mapping[str, Any]]  # how their configuration was applied
+    sandboxes: Mapping[str, Sandbox]
+    instances: Mapping[str, Instance] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos
+    jobs: Mapping[str, Job]
+    roles: Mapping[str, RoleReport]  # how their configuration was applied
     schedule: str | None = None  # hash of the schedule it has stored
     outdated: bool = False  # as leader it would not understand all of the state
     id: str = ""  # of the machine
@@ -42,20 +53,20 @@ class Node(msgspec.Struct, frozen=True):
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
     architecture: str = ""  # empty if it reports none
     prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
-    off_site_backups: Mapping[str, Any] = {}  # volume -> its newest `OffSiteBackup`
+    off_site_backups: Mapping[str, OffSiteBackup] = {}  # the newest of each volume
     repository_since: int = 0  # earlier off-site backups went to another repository
-    volume_operations: Mapping[str, Any] = {}  # id -> its `Progress`
+    volume_operations: Mapping[str, Progress] = {}  # by id
     reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
-    ingress: Mapping[str, Any] = {}  # its `IngressStatus`; empty if it is too old
+    ingress: IngressStatus = _NO_INGRESS
     reported_ts: int = 0  # by the leader's clock
     storage: StorageReport | None = None
-    commands: Mapping[str, Any] = {}  # its `CommandContainer`s, by instance name
+    commands: Mapping[str, CommandContainer] = {}  # by instance name
     runs_operations: bool = True  # it is not known to be too old for them
     supervisor_stopped: bool = False  # so it starts no container
     abandoned_locks: Sequence[str] = ()  # by id
-    continuous_backups: Mapping[str, Any] = {}  # volume -> its `ContinuousBackup`
+    continuous_backups: Mapping[str, ContinuousBackup] = {}  # by volume
     is_repository_local: bool = False
-    data_observations: Mapping[str, Any] | None = None  # sandbox -> its `DataObservation`; None if it makes none
+    data_observations: Mapping[str, DataObservation] | None = None  # by sandbox; None if it makes none
 
     @property
     def can_attach(self) -> bool:
@@ -87,17 +98,22 @@ class Node(msgspec.Struct, frozen=True):
         """Return whether the node has an image. Without lithos, or in a role that does not use it, none is needed."""
         if sandbox is None or self.instances is None:
             return self.reported
-        return image in (self.sandboxes.get(sandbox) or {}).get("images", ())
+        return image in self.sandboxes.get(sandbox, _NO_SANDBOX).images
+
+    def sandbox(self, name: str | None) -> Sandbox:
+        """Return what the node reports of a sandbox, which may be nothing."""
+        return self.sandboxes.get(name or "", _NO_SANDBOX)
 
 
-def read_nodes(
-    declaration: Declaration, nodes: Mapping[str, Any], modes: Mapping[str, Mode], now: int
+def resolve_nodes(
+    declaration: Declaration, nodes: Mapping[str, InputNode], modes: Mapping[str, Mode], now: int
 ) -> dict[str, Node]:
     """Return the input's `nodes`, with the declaration's facts laid over the nodes' own; by host name, in order."""
     result = {}
-    for host, value in sorted(nodes.items()):
-        report = value.get("report") or {}
-        machine = report.get("machine") or {}
+    for host, node in sorted(nodes.items()):
+        report = node.report or _NO_REPORT
+        backups = report.backups or _NO_BACKUPS
+        machine = report.machine
         labels = machine_labels(machine)
         capacity = {key: float(amount) for key, amount in (machine.get("capacity") or {}).items()}
         reserved_ports: tuple[PortRange, ...] = ()
@@ -108,44 +124,43 @@ def read_nodes(
                 capacity |= amounts(facts.capacity.cpu, facts.capacity.memory)
                 reserved |= amounts(facts.reserved.cpu, facts.reserved.memory)
                 reserved_ports = facts.reserved.ports or reserved_ports
-        storage = msgspec.convert(report["storage"], StorageReport) if report.get("storage") is not None else None
-        if storage is not None:
-            reserved["memory"] = reserved.get("memory", 0.0) + storage.reserved_memory
+        if report.storage is not None:
+            reserved["memory"] = reserved.get("memory", 0.0) + report.storage.reserved_memory
         mode = modes.get(host)
         result[host] = Node(
             host=host,
-            state=value["state"],
+            state=node.state,
             mode=mode.mode if mode is not None else "active",
             leaves_at_once=mode is not None and mode.mode == "drain" and (mode.until_ts or now + 1) <= now,
-            reported=bool(report),
+            reported=node.report is not None,
             labels=labels,
             capacity={key: amount - reserved.get(key, 0.0) for key, amount in capacity.items()},
             reserved_ports=reserved_ports,
-            sandboxes=report.get("sandboxes") or {},
-            instances=report.get("instances") if report else {},
-            jobs=report.get("jobs") or {},
-            roles=report.get("roles") or {},
-            schedule=report.get("schedule"),
-            outdated=report.get("state_format", STATE_FORMAT) < STATE_FORMAT,
-            id=value.get("id", ""),
-            former_ids=tuple(value.get("former_ids", ())),
-            container_format=report.get("container_format", CONTAINER_FORMAT),
+            sandboxes=report.sandboxes,
+            instances=report.instances,
+            jobs=report.jobs,
+            roles=report.roles,
+            schedule=report.schedule,
+            outdated=report.state_format < STATE_FORMAT,
+            id=node.id,
+            former_ids=node.former_ids,
+            container_format=report.container_format,
             architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
-            prepared_images=report.get("prepared_images"),
-            data_observations=report.get("data_observations"),
-            off_site_backups=(report.get("backups") or {}).get("newest", {}),
-            repository_since=(report.get("backups") or {}).get("repository_since", 0),
-            continuous_backups=(report.get("backups") or {}).get("continuous", {}),
-            is_repository_local=(report.get("backups") or {}).get("is_repository_local", False),
-            reports_host_writers=report.get("boot_id") != "",
-            ingress=report.get("ingress") or {},
-            volume_operations=report.get("volume_operations") or {},
-            runs_operations=report.get("volume_operations", {}) is not None,
-            supervisor_stopped=report.get("supervisor_stopped", False),
-            abandoned_locks=report.get("abandoned_locks") or (),
-            reported_ts=report.get("at", 0),
-            storage=storage,
-            commands=report.get("commands") or {},
+            prepared_images=report.prepared_images,
+            data_observations=report.data_observations,
+            off_site_backups=backups.newest,
+            repository_since=backups.repository_since,
+            continuous_backups=backups.continuous,
+            is_repository_local=backups.is_repository_local,
+            reports_host_writers=report.boot_id != "",
+            ingress=report.ingress or _NO_INGRESS,
+            volume_operations=report.volume_operations or {},
+            runs_operations=report.volume_operations is not None,
+            supervisor_stopped=report.supervisor_stopped,
+            abandoned_locks=report.abandoned_locks or (),
+            reported_ts=report.at,
+            storage=report.storage,
+            commands=report.commands or {},
         )
     return result
 

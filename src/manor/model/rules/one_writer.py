@@ -32,10 +32,10 @@ def note_databases(role: RoleRound) -> None:
     for daemon in role.declaration.daemons:
         slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
         instances = [instance for slot in slots for _, instance in reported_instances(role, daemon, slot)]
-        volume = next((instance["database"] for instance in instances if instance.get("database")), None)
+        volume = next((instance.database for instance in instances if instance.database), None)
         if volume is not None:
             databases[daemon] = volume
-        elif state.update is None and any(instance["state"] == READY for instance in instances):
+        elif state.update is None and any(instance.state == READY for instance in instances):
             databases.pop(daemon, None)
     state.databases = databases
 

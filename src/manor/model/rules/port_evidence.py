@@ -5,13 +5,12 @@ lithos keeps an instance from being ready while an expected port is closed. Only
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
-
-import msgspec
+from collections.abc import Iterable
+from typing import Final, NamedTuple
 
 from manor.model.ingress.routes import long_route, parse_domain, parse_published, required_ports
 from manor.model.network.expected_ports import EPHEMERAL_PORTS, ExpectedPorts, ListeningPorts
+from manor.model.reports import Instance
 from manor.model.role_state import Predecessor, Update
 from manor.model.rules.nodes import READY
 from manor.model.rules.pacing import stops_first
@@ -99,11 +98,11 @@ def _note_predecessors(role: RoleRound, update: Update) -> None:
         if daemon in update.predecessors:
             continue
         reported = (instance for _, instance in reported_instances(role, daemon, update.source))
-        serving = [instance for instance in reported if instance["state"] == READY and _ports_of(instance).reachable]
+        serving = [instance for instance in reported if instance.state == READY and _ports_of(instance).reachable]
         if serving:
             common = set.intersection(*(set(_ports_of(instance).reachable) for instance in serving))
-            start_ms = max(instance.get("start_ms", 0) for instance in serving)
-            at_once = all(instance.get("passed_first_check") for instance in serving)
+            start_ms = max(instance.start_ms or 0 for instance in serving)
+            at_once = all(instance.passed_first_check for instance in serving)
             update.predecessors[daemon] = Predecessor(
                 ports=sorted(common), start_ms=start_ms, passed_first_check=at_once
             )
@@ -133,14 +132,14 @@ def _find_fault(role: RoleRound, daemon: str) -> _Fault | None:
         return None
     for _, instance in reported_instances(role, daemon, role.slot_on_trial):
         ports = _ports_of(instance)
-        if instance["state"] == "starting" and expected.listens_elsewhere(ports):
+        if instance.state == "starting" and expected.listens_elsewhere(ports):
             is_at_localhost = any(port in ports.loopback for port in expected.missing(ports))
             return _Fault(expected.describe_fault(ports), is_at_localhost)
     return None
 
 
-def _ports_of(instance: Mapping[str, Any]) -> ListeningPorts:
-    return msgspec.convert(instance.get("open_ports", {}), ListeningPorts)
+def _ports_of(instance: Instance) -> ListeningPorts:
+    return instance.open_ports or ListeningPorts()
 
 
 def _tcp_ports(ports: Iterable[str]) -> list[int]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.model.declaration import OF_THE_ROLE, Daemon, Role
+from manor.model.reports import Instance
 from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
@@ -228,29 +229,33 @@ class RoleRound:
                 total += count if self._is_old(since, min_age) else 0
                 continue
             for name in self.instance_names(daemon, slot, host, count):
-                one = node.instances.get(f"{self.sandbox}/{name}")
-                if one is not None and one["state"] in (READY, COMPLETED) and one["image"] in ("", setup.image):
-                    if min_age and not age_ms and self.is_on_probation(daemon, slot, one):
+                instance = node.instances.get(f"{self.sandbox}/{name}")
+                if (
+                    instance is not None
+                    and instance.state in (READY, COMPLETED)
+                    and instance.image in ("", setup.image)
+                ):
+                    if min_age and not age_ms and self.is_on_probation(daemon, slot, instance):
                         continue
-                    total += self._is_old(one["since"], min_age)
+                    total += self._is_old(instance.since, min_age)
                     of_any_age += 1
         if age_ms:
             return total
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
 
-    def is_on_probation(self, daemon: str, slot: str, instance: Mapping[str, Any]) -> bool:
+    def is_on_probation(self, daemon: str, slot: str, instance: Instance) -> bool:
         """Return whether a new instance has crashed, and has yet to run clearly longer than it did then."""
-        crashed_after_ms = instance.get("crashed_after_ms")
-        if not crashed_after_ms or instance["state"] != READY or slot != self.slot_on_trial:
+        crashed_after_ms = instance.crashed_after_ms
+        if not crashed_after_ms or instance.state != READY or slot != self.slot_on_trial:
             return False
         process = self.released_daemon(daemon, slot)
         if process is None or process.named_ports is None:
             return False
-        restarts = min(instance["restarts"], _PROBATION_RESTARTS_MAX)
+        restarts = min(instance.restarts, _PROBATION_RESTARTS_MAX)
         probation_ms = crashed_after_ms * 3 // 2 + restarts * _PROBATION_PER_RESTART_MS
         if restarts <= 1:
             probation_ms = min(probation_ms, _FIRST_PROBATION_MAX_MS)
-        return not self._is_old(instance["since"], probation_ms)
+        return not self._is_old(instance.since, probation_ms)
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
         process = self.released_daemon(daemon, slot)
@@ -278,7 +283,7 @@ class RoleRound:
         pattern = self._instance_pattern([daemon], slot)
         nodes = (node for node in map(self.nodes.get, self.state.hosts) if node is not None and node.state == "alive")
         return any(
-            pattern.fullmatch(name) and instance["state"] == "stopping" and not instance.get("drained")
+            pattern.fullmatch(name) and instance.state == "stopping" and not instance.drained
             for node in nodes
             for name, instance in (node.instances or {}).items()
         )
@@ -288,10 +293,10 @@ class RoleRound:
         pattern = self._instance_pattern([daemon], slot)
         image = self.state.slots[slot].daemons[daemon].image
         return any(
-            one.get("error") and one["image"] not in ("", image) and pattern.fullmatch(name)
+            instance.error and instance.image not in ("", image) and pattern.fullmatch(name)
             for node in map(self.nodes.get, self.state.hosts)
             if node is not None and node.state == "alive"
-            for name, one in (node.instances or {}).items()
+            for name, instance in (node.instances or {}).items()
         )
 
     def _instance_pattern(self, daemons: list[str], slot: str) -> re.Pattern[str]:
@@ -302,7 +307,7 @@ class RoleRound:
         """Return the slot's new entries for which a node reports an error; all new ones if there is none."""
         daemons = self.changed_daemons(slot)
         failing = [
-            name for node in self.nodes.values() for name, one in (node.instances or {}).items() if one.get("error")
+            name for node in self.nodes.values() for name, instance in (node.instances or {}).items() if instance.error
         ]
         found = [daemon for daemon in daemons if any(map(self._instance_pattern([daemon], slot).fullmatch, failing))]
         return [self.entry(daemon, slot) for daemon in found or daemons]
@@ -311,9 +316,9 @@ class RoleRound:
         """Return why the slot's instances fail to start, as reported by a node; or else which one is not ready."""
         pattern = self._instance_pattern(self.changed_daemons(slot), slot)
         for host, node in self.nodes.items():
-            said = [(node.roles.get(self.name) or {}).get("error")]
-            said += [one.get("error") for name, one in (node.instances or {}).items() if pattern.fullmatch(name)]
-            if node.state != "dead" and (text := next(filter(None, said), None)):
+            errors = [node.roles[self.name].error] if self.name in node.roles else []
+            errors += [instance.error for name, instance in (node.instances or {}).items() if pattern.fullmatch(name)]
+            if node.state != "dead" and (text := next(filter(None, errors), None)):
                 return f"{host}: {text}"
         return next(self._unready(slot), None)
 
@@ -323,9 +328,9 @@ class RoleRound:
                 if (node := self.nodes.get(host)) is None or node.instances is None:
                     continue
                 for name in self.instance_names(daemon, slot, host, count):
-                    one = node.instances.get(f"{self.sandbox}/{name}")
-                    if one is None or one["state"] not in (READY, COMPLETED):
-                        yield f"{host}: {name} is {one['state'] if one else 'not reported'}"
+                    instance = node.instances.get(f"{self.sandbox}/{name}")
+                    if instance is None or instance.state not in (READY, COMPLETED):
+                        yield f"{host}: {name} is {instance.state if instance else 'not reported'}"
 
     def _is_old(self, since: int, min_age: int) -> bool:
         if self.now - since >= min_age:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator
+from typing import Final
 
-from manor.model.reports import cannot_start
+from manor.model.reports import Instance, cannot_start
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
@@ -21,14 +21,14 @@ def final_failure(role: RoleRound, slot: str) -> str | None:
         if fault := role.disproved.get(daemon) or role.wrong_ports.get(daemon):
             return f"{daemon} {fault}"
         for host, instance in reported_instances(role, daemon, slot):
-            error = instance.get("error")
+            error = instance.error
             if _cannot_start(instance):
                 return f"{daemon} cannot start on {host}: {error}"
-            if instance["state"] == "failed":
+            if instance.state == "failed":
                 return f"{daemon} on {host} {error or 'has failed'}"
-            if instance.get("hook_failed"):
+            if instance.hook_failed:
                 return f"{daemon} on {host}: {error}"
-            if instance.get("check_cannot_run"):
+            if instance.check_cannot_run:
                 return f"the health check of {daemon} cannot be executed on {host}: {error}"
     return None
 
@@ -39,8 +39,8 @@ def any_cannot_start(role: RoleRound, slot: str) -> bool:
     return any(_cannot_start(instance) for name in daemons for _, instance in reported_instances(role, name, slot))
 
 
-def _cannot_start(instance: Mapping[str, Any]) -> bool:
-    return cannot_start(instance["state"], instance.get("failed_starts"))
+def _cannot_start(instance: Instance) -> bool:
+    return cannot_start(instance.state, instance.failed_starts)
 
 
 def initializing_daemon(role: RoleRound) -> str | None:
@@ -109,8 +109,8 @@ def has_waited_for_start(role: RoleRound, daemon: str, dependency: str) -> bool:
     if process is None or dependency not in process.after_started or dependency not in role.state.slots[slot].daemons:
         return False
     for _, instance in reported_instances(role, dependency, slot):
-        if instance["state"] == "starting":
-            due_at = instance["since"] + STARTED_AFTER_MS
+        if instance.state == "starting":
+            due_at = instance.since + STARTED_AFTER_MS
             if role.now >= due_at:
                 return True
             role.wake(due_at)
@@ -129,9 +129,9 @@ def _initializing(role: RoleRound) -> Iterator[tuple[str, int]]:
             continue
         restarts_max = RESTARTS_MAX + update.excused_starts.get(daemon, 0)
         for _, instance in reported_instances(role, daemon, update.target):
-            is_hopeless = instance.get("check_cannot_run") or (instance.get("restarts") or 0) > restarts_max
-            if instance["state"] == "starting" and not is_hopeless and not _cannot_start(instance):
-                yield daemon, instance["since"]
+            is_hopeless = instance.check_cannot_run or instance.restarts > restarts_max
+            if instance.state == "starting" and not is_hopeless and not _cannot_start(instance):
+                yield daemon, instance.since
 
 
 def _is_restarting(role: RoleRound, update: Update, daemon: str) -> bool:
@@ -166,7 +166,7 @@ def _released(role: RoleRound, slot: Slot, daemon: str) -> Process | None:
     return None if release is None else release.daemons.get(daemon)
 
 
-def reported_instances(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+def reported_instances(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Instance]]:
     """Yield the reported instances of a daemon, with their nodes.
 
     An earlier release may have had the same entry names.
@@ -178,5 +178,5 @@ def reported_instances(role: RoleRound, daemon: str, slot: str) -> Iterator[tupl
             continue
         for name in role.instance_names(daemon, slot, host, count):
             instance = node.instances.get(f"{role.sandbox}/{name}")
-            if instance is not None and instance["image"] in ("", image):
+            if instance is not None and instance.image in ("", image):
                 yield host, instance

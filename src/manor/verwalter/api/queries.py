@@ -133,7 +133,8 @@ class QueryHandlers:
 
     def placement(self, _request: Request) -> dict[str, responses.NodeOffer]:
         from manor.model.declaration import read_declaration
-        from manor.model.rules.nodes import read_nodes
+        from manor.model.round_input import InputNode, salvage
+        from manor.model.rules.nodes import resolve_nodes
 
         runner = self._rounds.runner
         if runner is None or "roles.yaml" not in runner.sources.files:
@@ -142,7 +143,8 @@ class QueryHandlers:
             declaration = read_declaration(runner.sources.files["roles.yaml"], "roles.yaml")
         except ConfigError as error:
             raise HttpProblem(404, "the active scheduler has a roles.yaml of its own format") from error
-        nodes = read_nodes(declaration, nodes_document(self._node, self._rounds.reports), {}, 0)
+        members = salvage(nodes_document(self._node, self._rounds.reports), dict[str, InputNode])
+        nodes = resolve_nodes(declaration, members, {}, 0)
         return {
             host: responses.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
             for host, node in nodes.items()

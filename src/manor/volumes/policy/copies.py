@@ -23,7 +23,7 @@ from manor.volumes.transitions import Event, advance, begin_generation, next_gen
 def has_copy(node: NodeFacts, key: str) -> bool | None:
     """Return whether a node has the volume `SANDBOX/NAME`; None if it has not reported on that sandbox."""
     sandbox, _, name = key.partition("/")
-    reported = node.sandboxes.get(sandbox, {}).get("volumes")
+    reported = node.sandboxes[sandbox].volumes if sandbox in node.sandboxes else None
     return None if reported is None else name in reported
 
 
@@ -114,7 +114,7 @@ def lift_fences(
         if node is None or node.state != "alive":
             continue
         sandbox, _, name = key.partition("/")
-        fenced = node.sandboxes.get(sandbox, {}).get("fences", {}).get(name)
+        fenced = node.sandboxes[sandbox].fences.get(name) if sandbox in node.sandboxes else None
         if fenced is None or fenced < pin.generation:
             continue
         if pin.lock is None and not pin.swap and running_on([key], operations) is None:

@@ -7,10 +7,22 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Protocol
 
-from msgspec import Struct
+from msgspec import Struct, UnsetType
 
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, StorageReport
+
+
+class _SandboxFacts(Protocol):
+    @property
+    def volumes(self) -> Collection[str] | None: ...
+    @property
+    def fences(self) -> Mapping[str, int]: ...
+
+
+class _InstanceFacts(Protocol):
+    @property
+    def unsaved(self) -> Collection[str] | UnsetType: ...
 
 
 class NodeFacts(Protocol):
@@ -31,9 +43,9 @@ class NodeFacts(Protocol):
     @property
     def schedule(self) -> str | None: ...
     @property
-    def sandboxes(self) -> Mapping[str, Mapping[str, Any]]: ...
+    def sandboxes(self) -> Mapping[str, _SandboxFacts]: ...
     @property
-    def instances(self) -> Mapping[str, Mapping[str, Any]] | None: ...
+    def instances(self) -> Mapping[str, _InstanceFacts] | None: ...
     @property
     def abandoned_locks(self) -> Collection[str]: ...
     @property

@@ -24,6 +24,6 @@ def why_unsaved(key: str, node: NodeFacts | None) -> str:
         return ""
     sandbox, _, name = key.partition("/")
     for instance, report in (node.instances or {}).items():
-        if name in report.get("unsaved", ()) and instance.startswith(f"{sandbox}/"):
+        if name in (report.unsaved or ()) and instance.startswith(f"{sandbox}/"):
             return describe_spared(instance, node.host)
     return ""

@@ -72,7 +72,7 @@ def has_completed_on(role: RoleRound, daemon: str, slot: str, host: str) -> bool
         return False
     for name in role.instance_names(daemon, slot, host, _placed(role, daemon, slot)[host]):
         instance = (node.instances or {}).get(f"{role.sandbox}/{name}")
-        if instance is None or instance["state"] != COMPLETED or instance["image"] not in ("", setup.image):
+        if instance is None or instance.state != COMPLETED or instance.image not in ("", setup.image):
             return False
     return True
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.delivery.project_section import read_project_section
@@ -18,7 +17,6 @@ from manor.model.role_state import DataCheck, LeftData, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Assessment, Safety, assess, find_doubt, update_commands, written_volumes
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.schedule import found_at
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 
@@ -176,8 +174,8 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
             parts.append(_failure(f"{host} does not respond"))
         elif node.reported and node.data_observations is None:
             parts.append(_failure(f"manor on {host} is too old to observe the data"))
-        elif found_at(node.data_observations, str(role.sandbox), "id") == check.pending:
-            parts.append(msgspec.convert(found_at(node.data_observations, str(role.sandbox)), DataObservation))
+        elif (observed := (node.data_observations or {}).get(str(role.sandbox))) and observed.id == check.pending:
+            parts.append(observed)
         elif role.now < check.requested_ts + RESPONSE_WITHIN_MS:
             return None
         else:

@@ -36,8 +36,8 @@ def note_stores(role: RoleRound) -> None:
                 stores.pop(daemon, None)
                 break
             for host, instance in reported_instances(role, daemon, slot):
-                if instance.get("stores"):
-                    stores[daemon] = {host: msgspec.convert(instance["stores"], list[Store])}
+                if instance.stores:
+                    stores[daemon] = {host: list(instance.stores)}
     state.stores = stores
     state.without_data = [daemon for daemon in sorted(state.slots[state.slot].daemons) if _lacks_data(role, daemon)]
 
@@ -46,12 +46,12 @@ def _is_ready(role: RoleRound, daemon: str) -> bool:
     slot = role.state.slot
     if daemon not in role.state.slots[slot].daemons:
         return False
-    return any(instance.get("state") == "ready" for _, instance in reported_instances(role, daemon, slot))
+    return any(instance.state == "ready" for _, instance in reported_instances(role, daemon, slot))
 
 
 def _lacks_data(role: RoleRound, daemon: str) -> bool:
     """Return whether a daemon was refused, and has not been ready since. No rollback follows `down` or `stop`."""
-    if any(instance.get("starts_empty") for _, instance in reported_instances(role, daemon, role.state.slot)):
+    if any(instance.starts_empty for _, instance in reported_instances(role, daemon, role.state.slot)):
         return True
     return daemon in role.state.without_data and not _is_ready(role, daemon)
 
@@ -145,6 +145,6 @@ def find_empty_start(role: RoleRound) -> EmptyStart | None:
     permitted = role.state.empty_permission.daemons if role.state.empty_permission else ()
     for daemon in role.changed_daemons(update.target):
         for host, instance in reported_instances(role, daemon, update.target):
-            if instance.get("starts_empty") and daemon not in permitted:
-                return EmptyStart(daemon, f"{daemon} started without its data on {host}: {instance.get('error')}")
+            if instance.starts_empty and daemon not in permitted:
+                return EmptyStart(daemon, f"{daemon} started without its data on {host}: {instance.error}")
     return None

@@ -13,9 +13,10 @@ Only a release with `named_ports` is judged here. `update_health.py` judges the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
+from manor.model.reports import Instance
 from manor.model.role_state import Update
 from manor.model.rules.nodes import COMPLETED
 from manor.model.rules.pacing import stops_first
@@ -25,8 +26,6 @@ from manor.model.rules.starts import RESTARTS_MAX, may_convert_data, reported_in
 
 _REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance that has become ready
 _STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
-
-_Instance = Mapping[str, Any]
 
 
 def is_on_trial(role: RoleRound, daemon: str) -> bool:
@@ -52,7 +51,7 @@ def note_exits(role: RoleRound) -> None:
             continue
         if sum(map(_count_exits, failed)) > excused + _tolerated_exits(role, update, daemon, failed):
             fault = "keeps exiting" if daemon in update.served else "exited before it was ready"
-            role.disproved[daemon] = f"{fault}, with status {failed[0].get('exit_status')}"
+            role.disproved[daemon] = f"{fault}, with status {failed[0].exit_status}"
 
 
 def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
@@ -89,37 +88,37 @@ def _is_reachable(role: RoleRound, daemon: str) -> bool:
     return not role.total(daemon) or any(ready)
 
 
-def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[_Instance]:
+def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[Instance]:
     """Return the new instances that have crashed, or have exited with 0 although they have to listen."""
     expected = expected_ports(role, daemon)
     must_listen = expected is not None and bool(expected.required)
     return [
         instance
         for _, instance in reported_instances(role, daemon, update.target)
-        if instance.get("crashed_after_ms") or (must_listen and _has_exited_with_0(instance))
+        if instance.crashed_after_ms or (must_listen and _has_exited_with_0(instance))
     ]
 
 
-def _has_exited_with_0(instance: _Instance) -> bool:
+def _has_exited_with_0(instance: Instance) -> bool:
     """Return whether it did so by itself. The status alone can be that of an earlier instance of the same name."""
-    return instance["state"] == COMPLETED or (instance.get("exit_status") == 0 and bool(instance.get("restarts")))
+    return instance.state == COMPLETED or (instance.exit_status == 0 and bool(instance.restarts))
 
 
-def _count_starts(instance: _Instance) -> int:
-    has_started = instance["state"] != "waiting" or instance.get("exit_status") is not None
-    return int(instance.get("restarts", 0)) + has_started
+def _count_starts(instance: Instance) -> int:
+    has_started = instance.state != "waiting" or instance.exit_status is not None
+    return instance.restarts + has_started
 
 
-def _count_exits(instance: _Instance) -> int:
+def _count_exits(instance: Instance) -> int:
     """Count the exits of an instance that has had one. A restart is reported only once its program runs."""
-    return max(1, int(instance.get("restarts", 0)) + (instance["state"] in _STOPPED_STATES))
+    return max(1, instance.restarts + (instance.state in _STOPPED_STATES))
 
 
-def _tolerated_exits(role: RoleRound, update: Update, daemon: str, failed: Sequence[_Instance]) -> int:
+def _tolerated_exits(role: RoleRound, update: Update, daemon: str, failed: Sequence[Instance]) -> int:
     if daemon in update.served:
         return RESTARTS_MAX
     if not may_convert_data(role, update, daemon):
         return 0
     max_wait_ms = role.versions.usable[role.state.slots[update.target].version].max_wait_s * 1000
-    has_worked_long = any(instance.get("crashed_after_ms", 0) > max_wait_ms for instance in failed)
+    has_worked_long = any((instance.crashed_after_ms or 0) > max_wait_ms for instance in failed)
     return RESTARTS_MAX if has_worked_long or daemon in role.state.databases else 0

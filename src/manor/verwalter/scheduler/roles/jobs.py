@@ -154,7 +154,7 @@ def _may_be_running(role: RoleRound, id: str, run: Run) -> bool:
     if node is None or _is_overdue(id, run, node, role.now):
         return False
     if id in node.jobs:
-        return node.jobs[id]["status"] not in ENDED
+        return node.jobs[id].status not in ENDED
     return not (run.abandoned and run.host in role.up_to_date)
 
 
@@ -188,12 +188,12 @@ def outcome(role: RoleRound, id: str) -> Outcome | None:
     if node is None or node.state == "dead" or run.abandoned:
         return Outcome(False, f"{run.host} died meanwhile")
     job = node.jobs.get(id)
-    if job is not None and job["status"] in ENDED:
-        said = f": {job['last_line']}" if job["last_line"] else ""
-        if job["status"] == "done":
+    if job is not None and job.status in ENDED:
+        said = f": {job.last_line}" if job.last_line else ""
+        if job.status == "done":
             return Outcome(True, said)
         return Outcome(
-            False, f"exit status {job['exit']}{said}" if job["status"] == "failed" else f"{run.host} was restarted"
+            False, f"exit status {job.exit}{said}" if job.status == "failed" else f"{run.host} was restarted"
         )
     if _is_overdue(id, run, node, role.now):
         return Outcome(False, f"{run.host} has not answered in time")
@@ -326,11 +326,11 @@ def _is_failing(node: Node, role: RoleRound) -> bool:
 
     A job starts only once its role is rendered, which a full disk prevents.
     """
-    return not (node.roles.get(role.name) or {}).get("ok", True)
+    return role.name in node.roles and not node.roles[role.name].ok
 
 
 def _running(node: Node) -> int:
-    return sum(job["status"] == "running" for job in node.jobs.values())
+    return sum(job.status == "running" for job in node.jobs.values())
 
 
 def due_time(command: Command, now: int) -> int:

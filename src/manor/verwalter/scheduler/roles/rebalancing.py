@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
+from manor.model.reports import Instance
 from manor.model.role_state import STABLE_MS, ClusterState, Move, Rebalancing
 from manor.model.rules import pacing
 from manor.model.rules.node_usage import NodeUsage
@@ -141,20 +142,20 @@ def _is_movable(role: RoleRound, daemon: str) -> bool:
     counts = role.placed(daemon, role.state.slot)
     if not all(host in role.nodes and role.nodes[host].reports_host_writers for host in counts):
         return False
-    writes_to_host = any(instance.get("writes_to_host") for instance in _reported(role, daemon, counts))
+    writes_to_host = any(instance and instance.writes_to_host for instance in _reported(role, daemon, counts))
     return not writes_to_host and not pacing.stops_first(role, daemon)
 
 
 def _all_serve(role: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
     """Return whether all instances serve. An instance that has completed does not: moving it would run it again."""
-    if any(instance.get("state") != READY for instance in _reported(role, daemon, counts)):
+    if any(instance is None or instance.state != READY for instance in _reported(role, daemon, counts)):
         return False
     return role.ready(daemon, role.state.slot, counts, since=since) == sum(counts.values())
 
 
-def _reported(role: RoleRound, daemon: str, counts: Mapping[str, int]) -> Iterator[Mapping[str, Any]]:
+def _reported(role: RoleRound, daemon: str, counts: Mapping[str, int]) -> Iterator[Instance | None]:
     for host, count in counts.items():
         instances = role.nodes[host].instances
         if instances is not None and role.sandbox is not None:
             names = role.instance_names(daemon, role.state.slot, host, count)
-            yield from (instances.get(f"{role.sandbox}/{name}", {}) for name in names)
+            yield from (instances.get(f"{role.sandbox}/{name}") for name in names)

@@ -22,9 +22,10 @@ from manor.model.allowed_domains import ALLOW_DOMAIN
 from manor.model.declaration import Declaration, Pin, Role, read_declaration
 from manor.model.role_errors import RoleError
 from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role, plain, read_parents
+from manor.model.round_input import InputNode, salvage
 from manor.model.rules.new_volumes import pin_volumes
 from manor.model.rules.node_usage import NodeUsage
-from manor.model.rules.nodes import Node, read_nodes
+from manor.model.rules.nodes import Node, resolve_nodes
 from manor.model.rules.one_writer import note_databases
 from manor.model.rules.port_evidence import note_ports
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
@@ -85,6 +86,7 @@ def load(sources: Sources) -> Run:
     """
     declaration = read_declaration(sources.files["roles.yaml"], f"{sources.directory}/roles.yaml")
     preload_role_readers()
+    msgspec.json.Decoder(InputNode)
     return lambda document, explain: run_round(declaration, document, explain=explain)
 
 
@@ -129,7 +131,10 @@ class _Round:
         self.nodes: dict[str, Node] = {}
         self.ports = PortAllocator(self.rounds, self.cluster, self.now)
         self.runtime: Mapping[str, Any] = document.get("runtime") or {}
-        self.deployed = {host: (node.get("report") or {}).get("schedule") for host, node in document["nodes"].items()}
+        self._input_nodes = salvage(document["nodes"], dict[str, InputNode])
+        self.deployed = {
+            host: node.report.schedule if node.report else None for host, node in self._input_nodes.items()
+        }
         self.only_parent = self.parents[0].hash if len(self.parents) == 1 else None
         self.up_to_date = frozenset(host for host, hash in self.deployed.items() if hash and hash == self.only_parent)
         self.members = document["partition"].get("total", len(self.deployed))
@@ -185,7 +190,7 @@ class _Round:
 
     def read_nodes(self) -> None:
         """Read the nodes. Call it again after actions, which may have changed their modes."""
-        nodes = read_nodes(self.declaration, self.document["nodes"], self.cluster.modes, self.now)
+        nodes = resolve_nodes(self.declaration, self._input_nodes, self.cluster.modes, self.now)
         self.nodes = {host: node for host, node in nodes.items() if host not in self.cluster.forgotten}
         for role in self.rounds.values():
             role.nodes = self.nodes

@@ -207,9 +207,9 @@ def _has_failed_since(role: RoleRound, since: int) -> bool:
     slot = role.state.slot
     for daemon in role.state.slots[slot].daemons:
         for _, instance in reported_instances(role, daemon, slot):
-            has_exited = bool(instance.get("restarts")) or instance.get("exit_status") is not None
-            has_stayed_up = instance["state"] == READY and instance["since"] <= since
-            if has_exited and not has_stayed_up and instance["state"] != COMPLETED:
+            has_exited = bool(instance.restarts) or instance.exit_status is not None
+            has_stayed_up = instance.state == READY and instance.since <= since
+            if has_exited and not has_stayed_up and instance.state != COMPLETED:
                 return True
             if role.is_on_probation(daemon, slot, instance):
                 return True

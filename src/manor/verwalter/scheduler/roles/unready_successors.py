@@ -107,15 +107,15 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
         is_awaited = daemon in update.predecessors and stops_first(role, daemon)
         notice_ms = min(limit_ms, _max_wait_ms(role, update) - _NOTICE_MS) if is_awaited else limit_ms
         for host, instance in reported_instances(role, daemon, update.target):
-            if instance["state"] != "starting":
+            if instance.state != "starting":
                 continue
-            role.wake(instance["since"] + notice_ms)
-            role.wake(instance["since"] + limit_ms)
-            if role.now >= instance["since"] + limit_ms:
-                error = f": {instance['error']}" if instance.get("error") else ""
+            role.wake(instance.since + notice_ms)
+            role.wake(instance.since + limit_ms)
+            if role.now >= instance.since + limit_ms:
+                error = f": {instance.error}" if instance.error else ""
                 remedy = "if it only needs longer, give its health check a `start_period`"
                 yield _Overdue(daemon, f"{daemon} on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}")
-            elif role.now >= instance["since"] + notice_ms:
+            elif role.now >= instance.since + notice_ms:
                 yield _Overdue(daemon, "", f"it gets {limit_ms // 1000} s to start")
 
 

@@ -110,7 +110,7 @@ def _has_crash_loop(role: RoleRound) -> bool:
     if update is None or f"{role.name}.health" not in role.troubles:
         return False
     return any(
-        instance.get("crash_loop") and instance["restarts"] > FAILURES_MAX and instance["since"] >= update.started_ts
+        instance.crash_loop and instance.restarts > FAILURES_MAX and instance.since >= update.started_ts
         for daemon in _without_excused(role, role.changed_daemons(update.target))
         for _, instance in reported_instances(role, daemon, update.target)
     )

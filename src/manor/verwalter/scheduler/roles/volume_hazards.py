@@ -118,5 +118,5 @@ def existing_volumes(role: RoleRound) -> set[str]:
     prefix = f"{role.sandbox}/"
     names = {key.removeprefix(prefix) for key, pin in role.pins.items() if key.startswith(prefix) and pin.has_existed}
     for node in role.nodes.values():
-        names.update(node.sandboxes.get(role.sandbox or "", {}).get("volumes") or ())
+        names.update(node.sandbox(role.sandbox).volumes or ())
     return names

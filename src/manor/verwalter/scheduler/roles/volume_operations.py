@@ -31,11 +31,7 @@ def make_coordinator(
         """Return whether a plan that took the volume for lost still holds. A missing report does not refute it."""
         return not status_of(key, cluster.volumes[key], nodes).is_live
 
-    progress = {
-        host: {id: msgspec.convert(reported, Progress) for id, reported in node.volume_operations.items()}
-        for host, node in nodes.items()
-        if node.state != "dead"
-    }
+    progress = {host: node.volume_operations for host, node in nodes.items() if node.state != "dead"}
     return Coordinator(
         operations=cluster.volume_operations,
         pins=cluster.volumes,

@@ -91,7 +91,7 @@ def _restarted_daemons(role: RoleRound) -> list[str]:
     return [
         daemon
         for daemon in sorted(role.state.slots[slot].daemons)
-        if any(instance.get("restarts") for _, instance in reported_instances(role, daemon, slot))
+        if any(instance.restarts for _, instance in reported_instances(role, daemon, slot))
     ]
 
 

@@ -147,7 +147,7 @@ def _judge_crashes(role: RoleRound, watch: Watch, evidence: Evidence) -> str | N
         return None
     if daemon in baseline.restarted and daemon not in (baseline.counts or {}):  # how often is unknown
         return None
-    states = [instance["state"] for _, instance in reported_instances(role, daemon, slot)]
+    states = [instance.state for _, instance in reported_instances(role, daemon, slot)]
     return rule.judge_crashes(
         evidence,
         old_s=(baseline.until_ts - baseline.since_ts) / 1000,
@@ -220,7 +220,7 @@ def _new_restart_loops(role: RoleRound, watch: Watch) -> Iterator[str]:
     """
     slot = watch_queries.watched_slot(role, watch)
     for daemon in sorted(role.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
-        if any(instance.get("crash_loop") for _, instance in reported_instances(role, daemon, slot)):
+        if any(instance.crash_loop for _, instance in reported_instances(role, daemon, slot)):
             yield daemon
 
 

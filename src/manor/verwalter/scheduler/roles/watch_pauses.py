@@ -98,7 +98,7 @@ def _downtime_causes(role: RoleRound, watch: Watch, down: Iterable[str]) -> Iter
     slot = watched_slot(role, watch)
     for daemon in filter(role.state.slots[slot].daemons.__contains__, down):
         is_unused = f"{role.name}/{daemon}" in watch.baseline.down and not role.placed(daemon, slot)
-        is_unhealthy = any(instance["state"] == "unhealthy" for _, instance in reported_instances(role, daemon, slot))
+        is_unhealthy = any(instance.state == "unhealthy" for _, instance in reported_instances(role, daemon, slot))
         if not is_unused and not is_unhealthy:
             yield f"{daemon} is down"
 
