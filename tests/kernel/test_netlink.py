@@ -13,6 +13,7 @@ from typing import TypeVar
 import pytest
 
 from manor.kernel import mounts, namespaces, netlink, vxlan
+from manor.kernel.rtnetlink import Change, change_route
 from tests.kernel.own_namespaces import in_own_namespaces
 
 pytestmark = pytest.mark.system
@@ -170,7 +171,7 @@ def test_ports_routes_and_groups_are_as_requested():
         netlink.create_routed_veth("routed", "eth0", other, "10.2.0.2", "10.2.0.1", 77)
         for _ in range(2):
             netlink.route_to_loopback(["10.3.0.0/16"], source="10.2.0.1")
-        netlink.make_unreachable(["10.9.9.9"])
+        change_route(Change.ADD, "10.9.9.9", None)
         return {link["ifname"]: link for link in shown("ip link")}, shown("ip route")
 
     links, routes = between_two_namespaces(story)

@@ -36,23 +36,6 @@ _FLUSHER: Final = ThreadPoolExecutor(1, thread_name_prefix="delivery-flush")
 _LINKERS: Final = ThreadPoolExecutor(2, thread_name_prefix="delivery-link")
 
 
-def missing_objects(store: Path, manifest: Manifest) -> list[Entry]:
-    """One entry for each object that the store lacks."""
-    return list(_absent(store, manifest.objects).values())
-
-
-def build_tree(root: Path, manifest: Manifest, staging: Path, store: Path) -> list[str]:
-    """Fill the empty directory `root` from the store and the uploads, and sync it to disk.
-
-    Returns the objects that are missing or corrupt. If any, the tree is incomplete but valid uploads are kept.
-    """
-    tree = ImageTree(root, manifest, store)
-    tree.take_staged(staging)
-    tree.link_entries()
-    tree.save()
-    return sorted(tree.missing)
-
-
 def remove_unused_objects(store: Path, before: float) -> None:
     """Delete the objects that no image has linked to since that time. A delivery that counted on one asks for it."""
     unused, originals = [], set()

@@ -41,11 +41,6 @@ def session_command(ssh: Sequence[str], login: str | None) -> list[str]:
     return [*ssh, *OVERRIDES, "-oClearAllForwardings=yes", *(_defaults(tuple(ssh), login) if login else ())]
 
 
-def tunnel_command(ssh: Sequence[str]) -> list[str]:
-    """Add the options for an `ssh -N -L` that shares no connection. Kept for existing callers."""
-    return [*ssh, *OVERRIDES, "-Snone", "-oServerAliveInterval=5"] if is_openssh(ssh) else list(ssh)
-
-
 @functools.cache
 def _defaults(ssh: tuple[str, ...], login: str) -> tuple[str, ...]:
     """Return options for timeouts and connection sharing, where the user's config for this host sets none."""

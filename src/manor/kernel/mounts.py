@@ -20,11 +20,9 @@ MS_NODEV: Final = 0x4
 MS_NOEXEC: Final = 0x8
 MS_REMOUNT: Final = 0x20
 MS_BIND: Final = 0x1000
-MS_MOVE: Final = 0x2000
 MS_REC: Final = 0x4000
 MS_PRIVATE: Final = 0x4_0000
 MS_SLAVE: Final = 0x8_0000
-MS_SHARED: Final = 0x10_0000
 
 _MNT_DETACH: Final = 2
 _UMOUNT_NOFOLLOW: Final = 8

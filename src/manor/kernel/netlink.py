@@ -90,12 +90,6 @@ def route_to_loopback(networks: Iterable[str], *, source: str) -> None:
         change_route(Change.REPLACE, network, "lo", source=source, scope=SCOPE_LINK)
 
 
-def make_unreachable(addresses: Iterable[str]) -> None:
-    """Add routes that make connections to these IPv4 addresses fail at once."""
-    for address in addresses:
-        change_route(Change.ADD, address, None)
-
-
 def delete_loopback_address(address: str) -> None:
     """Undo `route_to_loopback`. The kernel drops the routes once no link has their source address."""
     change_address(Change.DELETE, "lo", address)

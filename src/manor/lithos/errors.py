@@ -53,7 +53,3 @@ class StartsInTurn(DatabaseInUse):
 
 class RecordError(LithosError):
     """A container record cannot be parsed."""
-
-
-class UsageError(LithosError):
-    exit_status = 2

@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.client.options import read_token
-from manor.client.wait import QUICK_S, Waiting, announce_if_slow, retry
+from manor.client.wait import QUICK_S, Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
@@ -174,13 +174,6 @@ class Cluster:
             if leaderless:
                 return leaderless[0]
         raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
-
-    def another_agent(self) -> Client:
-        """Fail over after losing a node. Waits up to a minute, because all may be restarting.
-
-        Kept for existing callers: commands use `Connection.leave`.
-        """
-        return retry(self.any_agent)
 
 
 def home() -> Path:

@@ -9,8 +9,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
 from manor.delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.provision.calls import Call
@@ -131,10 +129,6 @@ def configure(cluster: Cluster, host: Host, document: dict[str, Any], display: D
     for line in result.left_alone:
         display.say(f"{host.login}: {line}")
     return bool(result.changed)
-
-
-def run_on_node(cluster: Cluster, host: Host, document: dict[str, Any]) -> dict[str, Any]:
-    return msgspec.structs.asdict(_send(cluster, host, document))
 
 
 def _send(cluster: Cluster, host: Host, document: dict[str, Any]) -> _Result:

@@ -210,10 +210,6 @@ class Members:
             add_to_digest(self.buckets, self.directory.ids[slot], rank)
 
 
-def bucket_of(member: bytes) -> int:
-    return member[15] % BUCKETS
-
-
 def add_to_digest(buckets: list[int], member: bytes, rank: int) -> None:
     """Add one claim, or take it away again: the operation is its own inverse."""
     mixed = ((int.from_bytes(member[:8], "big") ^ rank) * _MIX) & _MASK

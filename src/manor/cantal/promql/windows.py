@@ -328,17 +328,11 @@ OVER_RANGE: Final[Mapping[str, Callable[..., Result]]] = {
 KEEP_NAME: Final = frozenset({"first_over_time", "last_over_time"})
 
 
-def newest_values(samples: Samples, moments: Times, patience: Times) -> tuple[Result, Times]:
-    """Evaluate an instant selector: return the latest samples and their timestamps.
+def latest_samples(samples: Samples, moments: Times, patience: Times) -> tuple[Result, Times]:
+    """Evaluate an instant selector: return the latest samples, and their timestamps, maybe as one shared row.
 
     A sample is absent if it is a stale marker or older than the lookback delta (`patience`).
     """
-    result, measured = latest_samples(samples, moments, patience)
-    return result, np.broadcast_to(measured, result.values.shape)
-
-
-def latest_samples(samples: Samples, moments: Times, patience: Times) -> tuple[Result, Times]:
-    """Like `newest_values`, but the timestamps may be one row that all series share."""
     if samples.present is None and (steady := _steady_ticks(samples.times, moments)) is not None:
         values, measured = samples.values[:, steady], samples.times[steady]
         if moments.item(0) - measured.item(0) < min(patience.tolist(), default=0):

@@ -13,6 +13,8 @@ CHANGES = Changes(
     },
     names={
         "delivery.manifest:noted_hashes": "read_cached_hashes",
+        "delivery.objects:build_tree": "compatibility.retired.unused.delivery:build_tree",
+        "delivery.objects:missing_objects": "compatibility.retired.unused.delivery:missing_objects",
         "delivery.progress:wording": "format_state",
         "delivery.receiver:Wrong": "BadObjects",
         "delivery.rsync:Way": "RsyncTransport",

@@ -25,5 +25,6 @@ CHANGES = Changes(
         "http.routes:Found": "RouteMatch",
         "http.service:Asked": "AuditRecord",
         "http.service:MALFORMED_CHARACTERS_MAX": "http.pipeline:MALFORMED_CHARACTERS_MAX",
+        "http.ssh:tunnel_command": "compatibility.retired.unused.http:tunnel_command",
     },
 )

@@ -30,6 +30,7 @@ CHANGES = Changes(
         "lithos.commands.tree:execute_again": "reexec",
         "lithos.commands.tree:execute_with_metrics": "reexec_with_metrics_dir",
         "lithos.databases.servers:Server": "volumes.engines:Engine",
+        "lithos.errors:UsageError": "compatibility.retired.unused.lithos:UsageError",
         "lithos.events:Say": "Log",
         "lithos.events:Troubled": "InternalError",
         "lithos.formats.applied_schedule:SCHEDULE_AWAITED_S": "model.limits:SCHEDULE_AWAITED_S",
@@ -37,6 +38,7 @@ CHANGES = Changes(
         "lithos.formats.field_types:PLAIN_NAME": "model.names:PLAIN_NAME",
         "lithos.instance.container_exec:ask": "request_exec",
         "lithos.instance.data_volumes:VOLUMES_DIR_MODE": "volumes.disk.volumes_dir:VOLUMES_DIR_MODE",
+        "lithos.instance.database_stop:stop_wrapped_server": "compatibility.retired.unused.lithos:stop_wrapped_server",
         "lithos.instance.foreground:DEADLY": "TERMINATING_SIGNALS",
         "lithos.instance.foreground:PASSED_ON": "FORWARDED_SIGNALS",
         "lithos.instance.foreground:wait_in_front": "wait_in_foreground",
@@ -50,6 +52,7 @@ CHANGES = Changes(
         "lithos.instance.volume_guard:volume_in_doubt": "compatibility.retired.nodes:volume_in_doubt",
         "lithos.master.file_watcher:FileKeeper": "FileWatcher",
         "lithos.master.lifecycle:Life": "MasterProcess",
+        "lithos.master.loop:LAST_SIGNALS_TURNS": "compatibility.retired.unused.lithos:LAST_SIGNALS_TURNS",
         "lithos.master.loop:NOTICES_EVERY_S": "lithos.master.notify_reader:READ_EVERY_S",
         "lithos.master.loop:in_words": "describe_error",
         "lithos.master.publish:NOTIFY_WITHIN_S": "kernel.sd_notify:NOTIFY_WITHIN_S",
@@ -93,4 +96,7 @@ CHANGES = Changes(
         "lithos.validation.results:Port",
         "lithos.validation.results:ResolvedProbe",
     ],
+    forms={
+        "lithos.commands.switch:run": {"options": "compatibility.retired.options:for_switch"},
+    },
 )

@@ -12,6 +12,7 @@ CHANGES = Changes(
         "provision.joining:POLL_S": "client.wait:EVERY_S",
         "provision.joining:wait_for": "compatibility.retired.deployment:wait_for",
         "provision.node_config:ON_NODE": "compatibility.retired.nodes:CONFIGURE_COMMAND",
+        "provision.node_config:run_on_node": "compatibility.retired.unused.provision:run_on_node",
         "provision.on_node:Told": "Result",
         "provision.on_node:Wanted": "Request",
         "provision.on_node:having": "units_in_state",
@@ -19,5 +20,8 @@ CHANGES = Changes(
         "provision.preflight:SetupFailed": "provision.errors:SetupFailed",
         "provision.receivers:POLL_S": "client.wait:EVERY_S",
         "provision.ssh_nodes:NODE_STORE": "compatibility.retired.nodes:STORE_COMMAND",
+    },
+    members={
+        "provision.clusters:Cluster.another_agent": "compatibility.retired.unused.provision:another_agent",
     },
 )

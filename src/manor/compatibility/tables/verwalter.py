@@ -129,6 +129,7 @@ CHANGES = Changes(
         "verwalter.images.service:RELEASE": "verwalter.images.routes:RELEASE",
         "verwalter.images.service:STRANGERS_ASKED": "verwalter.images.fetch:RANDOM_SOURCES",
         "verwalter.images.service:TOLD_AFTER_S": "verwalter.images.fetch:REPORT_AFTER_S",
+        "verwalter.ingress.locations:http_definitions": "compatibility.retired.unused.verwalter:http_definitions",
         "verwalter.ingress.nginx:TRIES": "verwalter.ingress.upstreams:TRIES",
         "verwalter.ingress.runner:BUCKETS_S": "verwalter.ingress.metrics:BUCKETS_S",
         "verwalter.metadata:Trouble": "SkippedFile",

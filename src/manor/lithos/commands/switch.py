@@ -53,7 +53,7 @@ def run(options: argparse.Namespace) -> int:
     sandbox = options.sandbox
     require_sandbox(places, sandbox)
     text = read_bounded(options.new_config, str(options.new_config), LITHOS)
-    keep_going = getattr(options, "keep_going", False)  # released callers do not set it
+    keep_going = options.keep_going
     report = check(places, Alternate(sandbox, str(options.new_config), text), say, keep_going=keep_going)
     others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
     for line in (*report.warnings, *others):

@@ -130,12 +130,3 @@ def _servers_in(record: Record, layout: cgroups.Layout | None) -> Iterator[Runni
         with contextlib.suppress(ProcessLookupError):
             if process.parent(pid) not in servers:
                 yield server
-
-
-def stop_wrapped_server(record: Record, number: int) -> bool:
-    """Deprecated: use `MemoryServers`. Signal the servers beside the main process, and return whether it has any."""
-    servers = [server for server in _servers_in(record, None) if server.pid != record.main_pid]
-    for server in servers:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(server.pid, number)
-    return bool(servers)

@@ -82,7 +82,6 @@ START_WITHIN_S: Final = 90.0  # without progress; the launcher itself gives up a
 PROGRESS_EVERY_S: Final = 1.0
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
-LAST_SIGNALS_TURNS: Final = 0  # deprecated: signals that the loop does not read stay pending
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 _CLOCK_EVERY_S: Final = 1.0
 

@@ -132,12 +132,6 @@ def build_into_layout(
         dig_holes(str(blob))
 
 
-def build_image(arguments: Sequence[str], secret_values: Iterable[str], to: Path) -> None:
-    """Run `docker buildx build`, and export the image to a new directory. The engine keeps only its build cache."""
-    with tagged_build(arguments, secret_values, to):
-        pass
-
-
 @contextlib.contextmanager
 def tagged_build(
     arguments: Sequence[str],
@@ -146,7 +140,7 @@ def tagged_build(
     layout: KeptLayout | None = None,
     on_add: OnAdd | None = None,
 ) -> Iterator[str]:
-    """Build and export like `build_image`, and yield the tag that the image has in the engine until the block ends.
+    """Run `docker buildx build`, export the image, and yield the tag that it has in the engine until the block ends.
 
     The engine sends all layers, but those that `layout` has are not hashed and written again.
     """

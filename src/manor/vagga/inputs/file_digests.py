@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from manor.vagga.warm_start.plan_cache import State
 
 ENTRIES_MAX: Final = 200_000
-BLOCK_BYTES: Final = 1 << 20
 TEXT_BYTES_MAX: Final = 16 << 20
 
 

@@ -40,7 +40,7 @@ class PulledImage(msgspec.Struct, frozen=True, order=True, kw_only=True):
 
 
 def _or_this_machine(architecture: str | None) -> str:
-    from manor.vagga.image_store.oci_layout import host_architecture  # an unchanged deployment does without the store
+    from manor.vagga.image_store.platforms import host_architecture  # an unchanged deployment does without the store
 
     return architecture or host_architecture()
 

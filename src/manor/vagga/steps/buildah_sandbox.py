@@ -12,7 +12,6 @@ from manor.config.program_errors import without_middle
 from manor.container.launch import BWRAP
 from manor.vagga.errors import StepFailed
 from manor.vagga.image_store.buildah_history import step_ids
-from manor.vagga.image_store.buildah_storage import Sweep
 from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
 from manor.vagga.steps.build_root import HOST_FILES, BuildRoot
 
@@ -68,11 +67,6 @@ def run_sandboxed(
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
         raise StepFailed(f"buildah failed: {without_middle(causes[-1], 1000)}") from None
     return steps
-
-
-def delete_images(cache: Path, job: Path, images: Sequence[str]) -> None:
-    """Delete cached steps. This is for released callers, and ignores `job`."""
-    Sweep(cache, images).run()
 
 
 def _sandboxed(cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]) -> list[str]:

@@ -37,7 +37,7 @@ _SHOW_PAGE: Final = (
 )
 
 
-def http_definitions(plan: IngressPlan) -> Iterator[str]:
+def http_variables() -> Iterator[str]:
     """Yield what the locations need in the `http` block."""
     yield 'geo $dollar { default "$"; }'  # nginx has no escape for it
     yield r'map "$host $http_host" $names_two_hosts { "~*^(\S+) (\1\.?(:[0-9]*)?)?$" 0; default 1; }'

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from manor.lithos.formats.ingress_ports import IngressPort
 from manor.model.ingress.proxies import client_directives
 from manor.model.ingress.routes import Route
-from manor.verwalter.ingress.locations import domain_locations, http_definitions
+from manor.verwalter.ingress.locations import domain_locations, http_variables
 from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 
@@ -149,7 +149,7 @@ def _http(plan: IngressPlan, available: Collection[Listener], certificate_files:
     bodies = {domain: domain_locations(plan, shared, upstreams) for domain, shared in by_domain.items()}
     yield client_directives(plan.proxies)
     yield from upstreams.definitions()
-    yield from http_definitions(plan)
+    yield from http_variables()
     for domain, body in bodies.items():
         if domain is None:
             continue

@@ -1,0 +1,1 @@
+"""Released names that manor no longer uses, by the package that had them."""
