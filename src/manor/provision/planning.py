@@ -16,7 +16,7 @@ from manor.provision.default_sandbox import SANDBOX, reset_sandbox
 from manor.provision.errors import SetupFailed
 from manor.provision.keyring import fingerprint, with_file
 from manor.provision.record import Member, Record, Settings, with_member
-from manor.provision.survey import Survey, error_for
+from manor.provision.survey import Survey
 from manor.provision.wireguard import DEFAULT_NETWORK
 
 EtcFiles = dict[str, tuple[bytes, bool]]  # by path below /etc: content, and whether it is executable
@@ -52,7 +52,7 @@ def logins_to_set_up(survey: Survey) -> list[str]:
     if survey.record is not None and survey.record.settings.wireguard_network is not None:
         missing += survey.unlisted.values()  # they would drop out of the mesh
     if missing:
-        raise error_for([*survey.reached.values(), *survey.joining.values(), *missing])(
+        raise survey.error_type(
             "\n".join(missing) + "\nnothing was changed; start each such node, name it as USER@HOST if this computer "
             "reaches it differently, or remove it with `manor node remove HOST`"
         )

@@ -46,10 +46,6 @@ class NodeTooOld(RemoteFailed):
     """The node's release lacks a feature. Nothing was run."""
 
 
-class ConnectionFailure(str):
-    """The message that says why no SSH connection to a machine exists."""
-
-
 def as_root(words: str) -> str:
     """Wrap a POSIX command line so that it runs as root, through sudo if necessary."""
     return f'exec $([ "$(id -u)" = 0 ] || echo sudo -n) {words}'
@@ -117,7 +113,7 @@ class Remote:
             self._shell("true"), stdin=subprocess.DEVNULL, capture_output=True, start_new_session=not prompt,
             env=None if prompt else os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
         )  # fmt: skip
-        return ConnectionFailure(self._describe(done)) if done.returncode == SSH_FAILED else None
+        return self._describe(done) if done.returncode == SSH_FAILED else None
 
 
 def connect_all(remotes: Sequence[Remote]) -> list[str]:

@@ -23,7 +23,7 @@ from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
 from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
-from manor.provision.remote import ConnectionFailure, NodeTooOld, RemoteFailed, connection_errors
+from manor.provision.remote import NodeTooOld, RemoteFailed, connection_errors
 from manor.provision.survey import Survey
 from manor.shell import shell_script
 
@@ -55,10 +55,13 @@ class SshNodes:
     def read(self, logins: Sequence[str]) -> Mapping[str, NodeState | str]:
         for login in logins:
             if login.rpartition("@")[2] in self._leaving:
-                self._connections[login] = ConnectionFailure(f"{login}: is leaving the cluster")
+                self._connections[login] = f"{login}: is leaving the cluster"
         new = [login for login in logins if login not in self._connections]
         self._connections.update(zip(new, connection_errors(list(map(self._cluster.remote, new))), strict=True))
         return dict(zip(logins, in_parallel(self._read, logins), strict=True))
+
+    def has_failed_to_connect(self, login: str) -> bool:
+        return self._connections.get(login) is not None
 
     def _read(self, login: str) -> NodeState | str:
         try:

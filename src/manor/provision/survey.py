@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.provision.adoption import adopt, is_same_cluster
@@ -15,7 +15,6 @@ from manor.provision.errors import NothingReached, SetupFailed, TwoClusters, ref
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.node_state import CLUSTER_KEY, NodeState
 from manor.provision.record import Record, without_member
-from manor.provision.remote import ConnectionFailure
 
 NOT_SET_UP: Final = "has no cluster key; run `manor setup`"
 
@@ -30,6 +29,13 @@ class Nodes(Protocol):
         """Have each node merge the record into its own and apply it. Returns the messages of those that failed."""
 
 
+@runtime_checkable
+class _RemoteNodes(Protocol):
+    """`Nodes` that need a connection to each machine."""
+
+    def has_failed_to_connect(self, login: str) -> bool: ...
+
+
 @dataclass(slots=True, kw_only=True)
 class Survey:
     """A cluster as its reachable nodes describe it. The maps are by host name."""
@@ -41,6 +47,7 @@ class Survey:
     unlisted: dict[str, str] = field(default_factory=dict)  # running nodes that are neither recorded nor reachable
     joining: dict[str, NodeState] = field(default_factory=dict)  # by login: named machines that are not members
     dropped: list[str] = field(default_factory=list)  # logins of saved hosts that are no longer members
+    error_type: type[SetupFailed] = SetupFailed  # for a command that cannot go on with these machines
 
     @property
     def configured(self) -> dict[str, NodeState]:
@@ -62,7 +69,7 @@ class Survey:
     def require_record(self) -> Record:
         if self.record is None:
             reasons = [*self.unreachable.values(), *(f"{login}: {NOT_SET_UP}" for login in self.joining)]
-            raise error_for(reasons)(
+            raise self.error_type(
                 "\n".join(reasons) or "none of the saved hosts is a node any more; run `manor login HOST`"
             )
         return self.record
@@ -83,10 +90,11 @@ class Survey:
         )
 
 
-def error_for(results: Collection[NodeState | str]) -> type[SetupFailed]:
-    """Return the kind of error for a command that cannot go on with what it has read from all machines."""
-    has_no_connection = bool(results) and all(isinstance(result, ConnectionFailure) for result in results)
-    return NothingReached if has_no_connection else SetupFailed
+def _error_type(nodes: Nodes, logins: Collection[str]) -> type[SetupFailed]:
+    """Return the kind of error for a command that cannot go on with what it has read from these machines."""
+    if logins and isinstance(nodes, _RemoteNodes) and all(map(nodes.has_failed_to_connect, logins)):
+        return NothingReached
+    return SetupFailed
 
 
 def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) -> Survey:
@@ -99,7 +107,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
     start = list(dict.fromkeys([*named, *(host.login for host in saved.hosts)]))
     read = dict(nodes.read(start))
     if failures := [reason for login in named if isinstance(reason := read[login], str)]:
-        raise error_for(read.values())("\n".join([*failures, "nothing was changed"]))
+        raise _error_type(nodes, start)("\n".join([*failures, "nothing was changed"]))
     while ours := _one_cluster(read, saved, named, start):
         record = adopt(ours, saved)
         candidates = _candidate_logins(record, ours, saved, start)
@@ -117,6 +125,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
         unreachable={host.name: reason for host in saved.hosts if isinstance(reason := read[host.login], str)},
         joining={login: state for login in named if isinstance(state := read[login], NodeState)},
         dropped=[login for login in start if login not in named and isinstance(read[login], NodeState)],
+        error_type=_error_type(nodes, start),
     )
 
 
