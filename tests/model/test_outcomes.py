@@ -64,6 +64,45 @@ def test_so_does_one_that_breaks_behind_the_maintenance_page():
     assert count(counter, ["ann / 500"] * 9, "v2", 401.0) == Counter(error=9)
 
 
+@pytest.mark.parametrize("status", ["503:refused", "502:closed", "504:timeout", "503:expired", "503:full"])
+def test_no_error_of_the_ingress_counts_against_a_page(status):
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    assert count(counter, [f"ann / {status}"] * 9, now=10.0) == Counter(error=1, repeated=8)
+    assert count(counter, ["ann / 500"] * 9, "v2", 40.0) == Counter(error=9)
+
+
+def test_a_release_that_refuses_connections_counts_every_time():
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    assert count(counter, ["ann / 503:refused"] * 9, "v2", 1.0) == Counter(error=9)
+
+
+@pytest.mark.parametrize("status", ["503:refused", "500"])
+@pytest.mark.parametrize("rounds", [10, 500])
+def test_each_page_that_has_worked_since_did_not_fail_before(status, rounds):
+    counter = OutcomeCounter()
+    count(counter, [f"ann / {status}", f"ann /cart {status}"])
+    count(counter, ["ann / 200", "ann /cart 200"] * rounds, now=30.0)
+    assert count(counter, ["ann /cart 500"] * 9, "v2", 60.0) == Counter(error=9)
+
+
+@pytest.mark.parametrize(("first_label", "now"), [("v1", 600.0), ("v1,v2", 1.0)], ids=["a pause", "a new ingress"])
+def test_a_release_is_blamed_also_after(first_label, now):
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"], first_label)
+    assert count(counter, ["ann / 500"] * 9, "v2", now) == Counter(error=9)
+
+
+@pytest.mark.parametrize("head", [b"shop/web 499 0.500", b"shop/web 200 28.000"])
+def test_neither_giving_up_nor_a_late_response_of_the_old_release_clears_the_new_one(head):
+    counter = OutcomeCounter()
+    count(counter, ["ann / 200"])
+    count(counter, ["ann / 500"], "v2", 5.0)
+    counter.count([head], [b'time ann "GET http://shop.test/" ...'], {"shop/web": "v2"}, 30.0)
+    assert count(counter, ["ann / 500"] * 9, "v2", 31.0) == Counter(error=9)
+
+
 def test_nor_does_a_label_that_is_late_or_changes_again():
     counter = OutcomeCounter()
     count(counter, ["ann / 200", "ann / 500"])

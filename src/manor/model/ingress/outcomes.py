@@ -5,51 +5,53 @@ query. It is none if the path served that client until the service's version cha
 Nor is it while several clients keep failing where they used to succeed.
 
 Paths that have served nobody may always have been broken, so a client's requests for all of them count as one path.
+
+The errors of the ingress itself, as during a boot or an outage, say nothing about a page. So a failure can only repeat
+one with the same cause, and a success ends the failures of all causes.
 """
 
 from __future__ import annotations
 
 import collections
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
+
+from manor.model.ingress.log_lines import CLIENT_LEFT, LoggedRequest, parse_request, sample_requests
+from manor.model.ingress.versions import VersionHistory
 
 OUTCOMES: Final = ("ok", "error", "repeated", "abandoned")
 METRIC: Final = "manor_ingress_outcomes_total"
 _VISITS_MAX: Final = 4_096
 _PATHS_MAX: Final = 4_096
-_NEW_PATHS_MIN: Final = 20  # that must have served a client, to show that such paths usually do
-_WALK_PAUSE_S: Final = 60.0  # a failure after a longer pause is no repeat
-_SUCCESSES_SAMPLED: Final = 16  # of a batch without errors, which is the case that must stay cheap
-_CLIENT_LEFT: Final = b"499"  # nginx's status, if that was before the response
+# So many new paths must have served a client, to show that such paths usually do.
+_NEW_PATHS_MIN: Final = 20
+# A new path's failure after a longer pause is no repeat.
+_WALK_PAUSE_S: Final = 60.0
+_ABANDONED_AFTER_S: Final = 1.0
 _TOGETHER_S: Final = 10.0
-_LABEL_LAG_S: Final = 15.0  # a busy node routes to new instances before its ingress learns their version
-_BEFORE_CHANGE_S: Final = 60.0
-_CHANGE_S: Final = 5.0  # old instances drain, and nginx buffers its log
 T = TypeVar("T")
 
 
 @dataclass(slots=True)
+class _Streak:
+    """Failures with one cause and no success between them. Once a release is blamed, later versions change nothing."""
+
+    since: float
+    broke_with_release: bool = False
+
+
+@dataclass(slots=True)
 class _Visit:
-    """How a path has served one client."""
+    """How a path has served one client. The cause of the service's own errors is empty."""
 
-    client: int
     succeeded_at: float = float("-inf")
-    failing_since: float | None = None
-    failed_query: bytes = b""
-    broke_with_release: bool = False  # stays until it succeeds again, whatever the versions do meanwhile
-    saw_maintenance: bool = False  # since its last success, which is no older for that
+    streaks_by_cause: dict[bytes, _Streak] = field(default_factory=dict)
+    failed_cause_and_query: tuple[bytes, bytes] | None = None
 
-    def record_success(self, now: float) -> None:
-        self.succeeded_at = now
-        self.failing_since = None
-        self.broke_with_release = False
-        self.saw_maintenance = False
-
-    def record_failure(self, query: bytes, now: float) -> None:
-        self.failed_query = query
-        if self.failing_since is None:
-            self.failing_since = now
+    def record_success(self, began_at: float) -> None:
+        self.succeeded_at = max(self.succeeded_at, began_at)
+        self.streaks_by_cause.clear()
 
 
 @dataclass(slots=True)
@@ -62,15 +64,13 @@ class _Walk(_Visit):
 
 @dataclass(slots=True)
 class _Service:
-    """A service's version, and the clients that it has cut off.
+    """A service's versions, and the last two clients that it has cut off.
 
     A client is cut off if a path that has served it keeps failing.
     """
 
-    label: str  # its versions, as `v1,v2`
-    arrived_at: float = float("inf")  # when the label last gained a version
-    changed_at: float = float("inf")
-    cut_off_client: int | None = None  # the latest
+    versions: VersionHistory = field(default_factory=VersionHistory)
+    cut_off_client: bytes | None = None
     cut_off_at: float = float("-inf")
     other_cut_off_at: float = float("-inf")
 
@@ -80,7 +80,7 @@ class OutcomeCounter:
         self._visits: collections.OrderedDict[int, _Visit] = collections.OrderedDict()
         self._walks: collections.OrderedDict[int, _Walk] = collections.OrderedDict()
         self._served_paths: collections.OrderedDict[int, None] = collections.OrderedDict()
-        self._services: dict[str, _Service] = {}
+        self._services: dict[str, _Service] = collections.defaultdict(_Service)
 
     def count(
         self,
@@ -92,59 +92,68 @@ class OutcomeCounter:
     ) -> collections.Counter[tuple[str, str]]:
         """Count a batch of log lines by service and outcome. A head is `ROLE/DAEMON STATUS SECONDS [QUERY]`."""
         counts = collections.Counter[tuple[str, str]]()
-        failed: dict[bytes, tuple[str, bytes]] = {}
+        has_errors = False
         for head, count in collections.Counter(heads).items():
-            words = head.split()
-            if len(words) < 3:
+            request = parse_request(head)
+            if request is None:
                 continue
-            service = words[0].decode(errors="replace")
-            self._note_version(service, versions.get(service, ""), now)
-            if words[1].startswith(b"5"):
-                failed[head] = service, b"".join(words[3:])
-            elif words[1] == _CLIENT_LEFT and not words[2].startswith(b"0."):  # it waited for a second or more
-                counts[service, "abandoned"] += count
+            self._services[request.service].versions.record(versions.get(request.service, ""), now)
+            if request.status.startswith(b"5"):
+                has_errors = True
+            elif request.status == CLIENT_LEFT and request.seconds >= _ABANDONED_AFTER_S:
+                counts[request.service, "abandoned"] += count
             else:
-                counts[service, "ok"] += count
-        step = 1 if failed else 1 + len(heads) // _SUCCESSES_SAMPLED
-        for head, text in zip(heads[::step], texts[::step], strict=True):
-            request = tuple(text.split(b" ", 4)[1:4])  # the client, the method and the URL without its query
-            visit = _remember(self._visits, hash(request), _Visit(client=hash(request[:1])), _VISITS_MAX)
-            path = hash(request[1:])
-            is_new_path = path not in self._served_paths and visit.failing_since is None
-            if head in failed:
-                service, query = failed[head]
-                if service in in_maintenance:
-                    visit.saw_maintenance = True
-                    continue
-                if is_new_path:
-                    outcome = _classify_walk(self._services[service], self._walk(head, visit.client), now)
-                else:
-                    outcome = _classify_failure(self._services[service], visit, query, now)
-                counts[service, outcome] += 1
-                visit.record_failure(query, now)
+                counts[request.service, "ok"] += count
+        # A batch without errors is the case that must stay cheap.
+        requests = filter(None, map(parse_request, heads, texts)) if has_errors else sample_requests(heads, texts)
+        for request in requests:
+            if request.service in in_maintenance or request.status == CLIENT_LEFT:
                 continue
-            visit.record_success(now)
-            _remember(self._served_paths, path, None, _PATHS_MAX)
-            if is_new_path:
-                walk = self._walk(head, visit.client)
-                walk.successes += 1
-                if walk.successes >= _NEW_PATHS_MIN:
-                    walk.record_success(now)
+            if request.status.startswith(b"5"):
+                counts[request.service, self._record_failure(request, now)] += 1
+            else:
+                self._record_success(request, now)
         return counts
 
-    def _note_version(self, name: str, label: str, now: float) -> None:
-        service = self._services.get(name)
-        if service is None:
-            self._services[name] = _Service(label)
-        elif service.label != label:
-            if set(label.split(",")) - set(service.label.split(",")):
-                service.arrived_at = now
-            service.label = label
-            service.changed_at = now
+    def _record_success(self, request: LoggedRequest, now: float) -> None:
+        # An old instance may finish a request long after the version has changed.
+        began_at = now - request.seconds
+        visit = self._visit(request)
+        if self._is_new_path(request, visit):
+            walk = self._walk(request)
+            walk.successes += 1
+            if walk.successes >= _NEW_PATHS_MIN:
+                walk.record_success(began_at)
+        visit.record_success(began_at)
+        _remember(self._served_paths, _path_key(request), None, _PATHS_MAX)
 
-    def _walk(self, head: bytes, client: int) -> _Walk:
-        service = head.partition(b" ")[0]
-        return _remember(self._walks, hash((service, client)), _Walk(client=client), _VISITS_MAX)
+    def _record_failure(self, request: LoggedRequest, now: float) -> str:
+        """Return the request's outcome."""
+        service = self._services[request.service]
+        visit = self._visit(request)
+        is_new_path = self._is_new_path(request, visit)
+        outcome = _extend_streak(service, visit, request, now)
+        visit.failed_cause_and_query = request.cause, request.query
+        if not is_new_path:
+            return outcome
+        walk = self._walk(request)
+        if now - walk.failed_at > _WALK_PAUSE_S:
+            walk.streaks_by_cause.clear()
+        walk.failed_at = now
+        return _extend_streak(service, walk, request, now)
+
+    def _is_new_path(self, request: LoggedRequest, visit: _Visit) -> bool:
+        return _path_key(request) not in self._served_paths and request.cause not in visit.streaks_by_cause
+
+    def _visit(self, request: LoggedRequest) -> _Visit:
+        return _remember(self._visits, hash((request.client, request.method, request.url)), _Visit(), _VISITS_MAX)
+
+    def _walk(self, request: LoggedRequest) -> _Walk:
+        return _remember(self._walks, hash((request.service, request.client)), _Walk(), _VISITS_MAX)
+
+
+def _path_key(request: LoggedRequest) -> int:
+    return hash((request.method, request.url))
 
 
 def _remember(recent: collections.OrderedDict[int, T], key: int, default: T, limit: int) -> T:
@@ -156,26 +165,18 @@ def _remember(recent: collections.OrderedDict[int, T], key: int, default: T, lim
     return entry
 
 
-def _classify_walk(service: _Service, walk: _Walk, now: float) -> str:
-    """Record the failure of a path that has served nobody, and return its outcome."""
-    if now - walk.failed_at > _WALK_PAUSE_S:
-        walk.failing_since = None
-    outcome = _classify_failure(service, walk, b"", now)
-    walk.record_failure(b"", now)
-    walk.failed_at = now
-    return outcome
-
-
-def _classify_failure(service: _Service, visit: _Visit, query: bytes, now: float) -> str:
-    if visit.failing_since is None:
-        return "repeated" if query and query == visit.failed_query else "error"
+def _extend_streak(service: _Service, visit: _Visit, request: LoggedRequest, now: float) -> str:
+    """Add a failure to the streak of its cause, and return its outcome."""
+    streak = visit.streaks_by_cause.get(request.cause)
+    if streak is None:
+        visit.streaks_by_cause[request.cause] = _Streak(since=now)
+        is_same_query = request.query and (request.cause, request.query) == visit.failed_cause_and_query
+        return "repeated" if is_same_query else "error"
     if visit.succeeded_at == float("-inf"):
         return "repeated"
-    if service.cut_off_client != visit.client:
+    if service.cut_off_client != request.client:
         service.other_cut_off_at = service.cut_off_at
-    service.cut_off_client = visit.client
+    service.cut_off_client = request.client
     service.cut_off_at = now
-    worked_lately = visit.saw_maintenance or service.arrived_at - _BEFORE_CHANGE_S <= visit.succeeded_at
-    worked_until_change = worked_lately and visit.succeeded_at <= service.changed_at + _CHANGE_S
-    visit.broke_with_release |= worked_until_change and visit.failing_since >= service.arrived_at - _LABEL_LAG_S
-    return "error" if visit.broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"
+    streak.broke_with_release |= service.versions.broke_with_release(visit.succeeded_at, streak.since)
+    return "error" if streak.broke_with_release or now - service.other_cut_off_at < _TOGETHER_S else "repeated"
