@@ -122,6 +122,8 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("backup_late warning - n2", "the backup of site/data on n2 is late", World.miss_backup),
     ("release_worse critical site -", "v2 is worse than v1: web failed", World.judge),
     ("requests_failing critical site -", "web fails 50% of", lambda w: w.serve(ok=20, error=10, repeated=10)),
+    ("requests_failing critical site -", "web hangs", lambda w: w.serve("latest", hung=1, abandoned=20)),
+    ("requests_failing critical site -", "web hangs", lambda w: w.serve("latest", stalled=1)),
     ("requests_failing warning site -", "web fails 50% of", lambda w: w.serve(ok=20, error=1, repeated=19)),
     ("node_silent warning - n2", "n2 does not respond", lambda w: w.nodes["n2"].update(state="suspect")),
     ("node_unmanaged warning - n2", "n2 is up, but", lambda w: w.nodes["n2"].update(state="unmanaged")),

@@ -37,6 +37,10 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     oom_kills: int = 0  # those of the crashes that the out-of-memory killer caused
 
     @property
+    def successes(self) -> int:
+        return self.requests - self.errors - self.abandoned
+
+    @property
     def error_share(self) -> float:
         return self.errors / self.requests if self.requests else 0.0
 

@@ -1,6 +1,7 @@
 """A release is judged by its traffic and its crashes, during its update and afterwards."""
 
 import copy
+from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -394,6 +395,43 @@ def test_failures_that_are_neither_errors_nor_crashes_do_not_pass(edit, reason):
     shop.edit = edit
     assert (shop.run(80), shop.verdict.outcome, shop.verdict.hangs) == ("v2", "inconclusive", edit is hang)
     assert reason in shop.verdict.reason
+
+
+def unanswered_probes(outcome, count):
+    """Return the samples of a hang, which the ingress first counts after 24 s and then every 12 s."""
+    silence = [Counter()] * 5
+    return iter([*silence, Counter(), *[*silence, Counter([outcome])] * count])
+
+
+@pytest.mark.parametrize(
+    ("outcome", "count", "keys", "version", "verdict"),
+    [
+        ("hung", 4, {}, "v1", "rolled back"),
+        ("hung", 20, MIGRATION, "v2", "worse"),
+        ("hung", 1, {}, "v2", "passed"),
+        ("stalled", 20, {}, "v2", "inconclusive"),
+    ],
+    ids=["safe", "unsafe", "a slow first request", "not since the release"],
+)
+def test_a_release_that_hangs(outcome, count, keys, version, verdict):
+    shop = WatchedProject()
+    shop.deploy("v2", "web", update_watch=SHORT, **keys)
+    shop.web_outcomes = unanswered_probes(outcome, count)
+    assert (shop.run(120), shop.verdict.outcome) == (version, verdict)
+
+
+def test_a_hang_that_an_unchanged_service_shares_is_not_the_releases():
+    def stall_admin(document):
+        for samples in document["metrics"].values():
+            for sample in samples:
+                if sample["labels"] == {"daemon": "admin", "outcome": "stalled"}:
+                    sample["value"] = 1
+
+    shop = WatchedProject()
+    shop.deploy("v2", "web", update_watch=SHORT)
+    shop.web_outcomes = unanswered_probes("hung", 20)
+    shop.edit = stall_admin
+    assert (shop.run(120), shop.verdict.outcome) == ("v2", "inconclusive")
 
 
 def test_errors_of_an_unchanged_service_belong_to_the_change_behind_it():

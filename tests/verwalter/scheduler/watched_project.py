@@ -11,7 +11,8 @@ from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
-from manor.model.ingress.outcomes import METRIC
+from manor.model.ingress.hangs import HUNG, STALLED
+from manor.model.ingress.outcomes import METRIC, OUTCOMES
 from manor.model.role_state import RoleState
 from manor.model.schedule import found_at
 from manor.volumes.pin import read_pins
@@ -31,6 +32,7 @@ class WatchedProject:
     """`failing` (a share of requests) and `crashing` (every so many seconds) are by image, or by service.
 
     With `data`, the nodes observe the project's data. It has the fields of their responses, and None silences them.
+    While `web_outcomes` lasts, it yields the outcomes of `web` in each sample.
     """
 
     def __init__(self, first=FIRST, failing=(), crashing=(), data=None):
@@ -39,6 +41,7 @@ class WatchedProject:
         self.play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
         self.play.runtime["shop"] = {"v1": first}
         self.failing, self.crashing = dict(failing), dict(crashing)
+        self.web_outcomes = iter(())
         self.counters = ["crashes"]
         self.edit = lambda document: None
         self._store, self._totals = Store(SeriesTable(1000), SAMPLE_MS, 3_600_000), Counter()
@@ -111,8 +114,11 @@ class WatchedProject:
         for service, found in shares.items():
             if found or (self.play.schedule and not self.state.unproven):
                 errors = round(REQUESTS * np.mean(found or [1]))
-                for outcome, count in (("ok", REQUESTS - errors), ("error", errors)):
-                    self._totals[labels_of(METRIC, role="shop", daemon=service, outcome=outcome)] += count
+                counts = Counter(ok=REQUESTS - errors, error=errors)
+                if service == "web":
+                    counts = next(self.web_outcomes, counts)
+                for outcome in (*OUTCOMES, HUNG, STALLED):
+                    self._totals[labels_of(METRIC, role="shop", daemon=service, outcome=outcome)] += counts[outcome]
         ids = Columns(list(self._totals)).ids(self._store.table)
         self._store.append(now, ids, np.array(list(self._totals.values()), float))
         self._store.seal_full()

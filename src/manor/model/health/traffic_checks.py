@@ -1,20 +1,29 @@
-"""Problems that real traffic shows: a service that fails many requests, and a worse release that still runs."""
+"""Problems that real traffic shows: a service that hangs or fails requests, and a worse release that still runs."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from manor.model.health.role_checks import logs_command
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import EARLIER_OFFSET_S
+from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 from manor.model.schedule import found_at
 
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
 _SHARE_CRITICAL: Final = 0.25
+
+
+class _Symptom(NamedTuple):
+    text: str
+    is_critical: bool
+
+
+_HANG: Final = _Symptom("hangs: it accepts requests, but does not respond", is_critical=True)
 
 
 def check_traffic(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -43,35 +52,46 @@ def _worse_release(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Itera
 
 
 def _failing_requests(snapshot: HealthSnapshot) -> Iterator[Problem]:
-    """Yield a problem for each service that fails many requests.
-
-    Requests must fail in two periods with a gap between them, so that the downtime of a restart is no problem.
-    """
+    """Yield a problem for each service that hangs, or fails many requests."""
     earlier = _outcomes(snapshot, "earlier_requests")
     sparse = _outcomes(snapshot, "sparse_requests")
     for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():
-        both = latest + earlier[name, daemon]
-        share = _failed_share(latest)
-        if _failed_share(sparse[name, daemon]) == 1:  # a quiet site may get no request in the latest period
-            both = sparse[name, daemon]
-            share = 1.0
-        if min(share, _failed_share(earlier[name, daemon])) < _SHARE_WARNING or _failed(both) < _FAILURES_MIN:
+        hangs = latest[HUNG] + latest[STALLED] > 0
+        symptom = _HANG if hangs else _find_server_errors(latest, earlier[name, daemon], sparse[name, daemon])
+        if symptom is None:
             continue
         instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
         if all(_is_new(instance, snapshot.now) for instance in instances):  # the failures were not theirs
+            continue
+        # While no instance is up, requests wait on purpose.
+        if hangs and not any(instance.is_up for instance in instances):
             continue
         if daemon in snapshot.roles[name].maintenance_services:
             continue
         behind = _changed_behind(snapshot, name, daemon)
         yield snapshot.problem(
             Kind.REQUESTS_FAILING,
-            "critical" if share >= _SHARE_CRITICAL and (both["error"] >= _FAILURES_MIN or share == 1) else "warning",
-            f"{daemon} fails {share:.0%} of its requests with a server error",
+            "critical" if symptom.is_critical else "warning",
+            f"{daemon} {symptom.text}",
             role=name,
             subject=daemon,
             remedy=_advise(snapshot.roles[name], behind),
             command=logs_command(snapshot, name, *behind, daemon),
         )
+
+
+def _find_server_errors(latest: Counter[str], earlier: Counter[str], sparse: Counter[str]) -> _Symptom | None:
+    """Describe the errors if there are many in two periods with a gap between them, unlike those of a restart."""
+    both = latest + earlier
+    share = _failed_share(latest)
+    # A quiet site may get no request in the latest period.
+    if _failed_share(sparse) == 1:
+        both = sparse
+        share = 1.0
+    if min(share, _failed_share(earlier)) < _SHARE_WARNING or _failed(both) < _FAILURES_MIN:
+        return None
+    is_critical = share >= _SHARE_CRITICAL and (both["error"] >= _FAILURES_MIN or share == 1)
+    return _Symptom(f"fails {share:.0%} of its requests with a server error", is_critical)
 
 
 def _is_new(instance: InstanceInfo, now: int) -> bool:

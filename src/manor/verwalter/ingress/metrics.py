@@ -7,16 +7,20 @@ import collections
 import contextlib
 import fcntl
 import functools
+import itertools
 import os
 import select
 import threading
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Final
 
 from manor.model.ingress.failures import FailureCounts
+from manor.model.ingress.hangs import HUNG, STALLED
+from manor.model.ingress.log_lines import sample_requests
 from manor.model.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
 from manor.verwalter.ingress.access_log import AccessLog, Batch
+from manor.verwalter.ingress.probes import POLL_INTERVAL_S, Prober
 
 PIPE_BYTES: Final = 2**20
 BATCH_S: Final = 0.02
@@ -47,18 +51,22 @@ def count_requests(
     access_log: AccessLog | None = None,
     in_maintenance: Container[str] = (),
     failures: FailureCounter | None = None,
+    prober: Prober | None = None,
 ) -> None:
     """Read lines `ROLE/DAEMON STATUS[:CAUSE] SECONDS` for ever. Equal lines are counted together, for speed.
 
     `versions` maps `ROLE/DAEMON` to its version label, and may be updated by another thread. What follows a
     tab in a line goes to `access_log`. The requests of services that are `in_maintenance` have no outcome.
-    A line with a cause is added to `failures`.
+    A line with a cause is added to `failures`. The hangs that `prober` finds are counted as outcomes.
     """
     pause_s = 0.0
     with contextlib.suppress(OSError):  # the pause needs a pipe that does not fill meanwhile
         fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         pause_s = BATCH_S
-    select.select([pipe], [], [])  # many nodes never get an HTTP request, and the library takes 3 MiB
+    prober = prober or Prober()
+    events = _read_and_probe(pipe, prober)
+    # Many nodes never get an HTTP request, and the library takes 3 MiB.
+    first_event = list(itertools.islice(events, 1))
     from prometheus_client import Counter, Histogram
 
     name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
@@ -70,13 +78,16 @@ def count_requests(
     outcomes = Counter(METRIC, "HTTP requests outside maintenance, by outcome.", ["role", "daemon", "outcome"])
     outcome_of = functools.cache(outcomes.labels)
     outcome_counter = OutcomeCounter()
-    while block := os.read(pipe, PIPE_BYTES):
+    for block, hangs in itertools.chain(first_event, events):
         heads, texts, rest = _split_lines(rest + block)
         counts, batch = _group_lines(heads, texts)
         by_outcome = outcome_counter.count(heads, texts, versions, time.monotonic(), in_maintenance)
+        by_outcome.update(hangs)
+        prober.record(sample_requests(heads, texts), time.monotonic())
         for service in {service for service, _ in by_outcome if service not in in_maintenance}:
             with contextlib.suppress(ValueError, OSError):
-                for outcome in OUTCOMES:  # all start together, because `increase` misses a series' first sample
+                # All series start together, because `increase` misses the first sample of each.
+                for outcome in (*OUTCOMES, HUNG, STALLED):
                     outcome_of(*service.split("/"), outcome).inc(by_outcome[service, outcome])
         if access_log is not None:
             access_log.submit(batch)
@@ -95,9 +106,21 @@ def count_requests(
                     histogram = histogram_of(*values)  # `observe` takes no count
                     histogram._sum.inc(float(seconds) * count)
                     histogram._buckets[bisect.bisect_left(BUCKETS_S, float(seconds))].inc(count)
-        if pause_s:  # much of the cost is per batch, so wait for a third of the pipe to fill
+        if pause_s and block:  # much of the cost is per batch, so wait for a third of the pipe to fill
             pause_s = max(BATCH_S, min(BATCH_S_MAX, pause_s * PIPE_BYTES / 3 / len(block)))
         time.sleep(pause_s)
+
+
+def _read_and_probe(pipe: int, prober: Prober) -> Iterator[tuple[bytes, list[tuple[str, str]]]]:
+    """Yield new log text and the outcomes of probes, whenever there is either, until the pipe is closed."""
+    while True:
+        readable, _, _ = select.select([pipe], [], [], POLL_INTERVAL_S)
+        block = os.read(pipe, PIPE_BYTES) if readable else b""
+        if readable and not block:
+            return
+        hangs = prober.poll(time.monotonic())
+        if block or hangs:
+            yield block, hangs
 
 
 def parse_lines(block: bytes) -> tuple[Mapping[bytes, int], Batch, bytes]:

@@ -20,6 +20,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -52,6 +53,7 @@ from manor.verwalter.ingress.nginx import (
     public_ports,
     render,
 )
+from manor.verwalter.ingress.probes import Prober
 from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")
@@ -61,7 +63,28 @@ UPGRADE_WITHIN_S: Final = 10.0
 OPEN_WITHIN_S: Final = 10.0
 _RELOAD_WITHIN_S: Final = 5.0
 RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
+_SETTLED_S: Final = 90.0
 _MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
+
+
+class VersionLabels:
+    """The version labels that this process has had series for.
+
+    Its successor does not know which pages used to work, and could not blame a release that arrives at that moment.
+    So the process is replaced early, between two releases, if they leave the time for that.
+    """
+
+    def __init__(self) -> None:
+        self._seen: set[tuple[str, str]] = set()
+        self.replace_at = float("inf")
+
+    def record(self, versions: Mapping[str, str], now: float) -> None:
+        self._seen |= versions.items()
+        retired = len(self._seen) - len(versions)
+        if retired > RETIRED_VERSIONS_MAX:
+            self.replace_at = now
+        elif retired > RETIRED_VERSIONS_MAX // 2:
+            self.replace_at = now + _SETTLED_S
 
 
 def main() -> int:
@@ -72,7 +95,8 @@ def main() -> int:
     pipe = os.open(directory / "requests", os.O_RDWR)
     if sys.argv[3:] and not _replace_runner(int(sys.argv[3]), directory):
         return 0
-    versions, labels = dict[str, str](), set[tuple[str, str]]()
+    versions = dict[str, str]()
+    labels = VersionLabels()
     with contextlib.suppress(OSError, msgspec.MsgspecError):  # reported below
         versions |= _read_plan(plan_file).versions
     access_log = AccessLog(Path(os.environ["ACCESS_LOG_DIR"])) if "ACCESS_LOG_DIR" in os.environ else None
@@ -80,7 +104,8 @@ def main() -> int:
         threading.Thread(target=access_log.run, daemon=True).start()
     in_maintenance = set[str]()
     failures = FailureCounter()
-    counted = [pipe, versions, access_log, in_maintenance, failures]
+    prober = Prober()
+    counted = [pipe, versions, access_log, in_maintenance, failures, prober]
     threading.Thread(target=count_requests, args=counted, daemon=True).start()
     applied, retry_at = None, 0.0
     status = IngressStatus()
@@ -105,15 +130,14 @@ def main() -> int:
                     balancing = balancing_digest(plan.routes)
                     certificates = plan.certificates_digest
                     versions |= plan.versions
-                    labels |= plan.versions.items()
+                    labels.record(plan.versions, time.monotonic())
                     in_maintenance |= plan.services_in_maintenance
                     problems = nginx.serve(plan)
                     in_maintenance &= plan.services_in_maintenance
+                    prober.plan = plan
                     failures.keep_only(plan.addresses)
                     if not nginx.is_reloading:
                         pages = plan.page_checksums
-                    if len(labels) - len(plan.versions) > RETIRED_VERSIONS_MAX:
-                        subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
                 except (OSError, msgspec.MsgspecError) as error:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
@@ -135,6 +159,10 @@ def main() -> int:
                 status = msgspec.structs.replace(status, failed_requests=failures.counts)
                 with contextlib.suppress(OSError):  # nginx must keep serving
                     write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
+            if time.monotonic() >= labels.replace_at:
+                labels.replace_at = float("inf")
+                with contextlib.suppress(OSError):  # the next plan causes another attempt
+                    subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
             time.sleep(POLL_INTERVAL_S)
     return 1
 

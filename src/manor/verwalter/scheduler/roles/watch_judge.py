@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from manor.model import verdict as rule
+from manor.model.ingress.hangs import HUNG
 from manor.model.role_state import Failure, Fallback, Watch
 from manor.model.rules import watch_policy
 from manor.model.rules.role import RoleRound
@@ -26,6 +27,8 @@ _OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption
 _METRICS_AWAITED_MS: Final = 600_000
 _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
+# A release may take this long over its first requests without counting as hung.
+_WARM_UP_MS: Final = 30_000
 
 
 class _Finding(NamedTuple):
@@ -135,8 +138,21 @@ def _findings(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> It
         if reason := rule.judge_errors(one, watch.baseline.just_before.get(one.service, Counts()), exposure):
             standing = rule.review_errors(one.old, later.get(one.service, Counts()), waited_ms, exposure)
             yield _Finding(one.service, reason, standing)
+        if _has_hung(role, watch, one):
+            still_hangs = one.service in watch_queries.hanging_daemons(role, watch.suspected_ts, [HUNG])
+            recovery: rule.Standing = "dismissed" if waited_ms >= rule.DISMISS_AFTER_MS else "open"
+            reason = f"{one.service} hangs: a page that used to be fast has not responded since the release"
+            yield _Finding(one.service, reason, by_time if still_hangs else recovery)
     if role.state.update is None and (reason := why_unhealthy(role)):
         yield _Finding(None, reason, by_time)
+
+
+def _has_hung(role: RoleRound, watch: Watch, evidence: Evidence) -> bool:
+    """Return whether an ingress blames the release for a hang, and the old release was seen to respond."""
+    if watch.requests_ts is None or role.now - watch.requests_ts < _WARM_UP_MS:
+        return False
+    hung = watch_queries.hanging_daemons(role, watch.requests_ts, [HUNG])
+    return evidence.service in hung and evidence.old.successes > 0
 
 
 def _judge_crashes(role: RoleRound, watch: Watch, evidence: Evidence) -> str | None:
@@ -168,6 +184,9 @@ def _fails_elsewhere(role: RoleRound, watch: Watch) -> bool:
     old = watch.baseline.counts or {}
     new = watch_queries.current_counts(role, watch) or {}
     others = new.keys() - watch_pauses.affected_daemons(role, watch.changed)
+    hanging = others & watch_queries.hanging_daemons(role, watch.requests_ts)
+    if any(old.get(name, Counts()).successes for name in hanging):
+        return True
     return any(rule.has_more_errors(old.get(name, Counts()), new[name]) for name in others)
 
 
@@ -249,6 +268,9 @@ def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     hanging = next(filter(rule.has_more_abandoned, evidence or ()), None)
     if hanging is not None:
         return f"clients gave up on {hanging.new.abandoned} of {hanging.new.requests} requests to {hanging.service}"
+    unresponsive = watch_queries.hanging_daemons(role, watch.requests_ts)
+    if stalled := unresponsive.intersection(watch_pauses.affected_daemons(role, watch.changed)):
+        return f"{min(stalled)} stopped responding"
     doubtful = next(filter(rule.is_doubtful, evidence or ()), None)
     if doubtful is not None:
         return f"too little evidence against {doubtful.service}"

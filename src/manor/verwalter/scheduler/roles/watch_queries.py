@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.ingress.outcomes import METRIC
 from manor.model.role_state import Baseline, Watch
 from manor.model.rules.role import RoleRound
@@ -55,6 +57,14 @@ def current_counts(role: RoleRound, watch: Watch) -> dict[str, Counts] | None:
 
 def counts_since_suspicion(role: RoleRound, watch: Watch) -> dict[str, Counts]:
     return _read(role, _confirming(role, watch), None) or {}
+
+
+def hanging_daemons(role: RoleRound, since: int | None, outcomes: Sequence[str] = (HUNG, STALLED)) -> set[str]:
+    """Return the daemons that have left probes unanswered since a watch's `requests_ts` or `suspected_ts`."""
+    if since is None:
+        return set()
+    totals = _totals(role, _requests(role, _open_period(role, since)), None) or {}
+    return {daemon for daemon, total in totals.items() if any(total[outcome] for outcome in outcomes)}
 
 
 def counted_ms(role: RoleRound, since: int) -> int:
@@ -105,14 +115,21 @@ def _name(role: RoleRound, kind: str, period: _Period) -> str:
     return f"{OPTIONAL_QUERY}{role.name}.{kind}.{period.since}.{period.until}"
 
 
-def _read(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
-    """Return the counts, or None unless all results are complete. With `slot`, only its instances' crashes count."""
+def _totals(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counter[str]] | None:
+    """Return each daemon's outcomes, or None unless all results are complete. With `slot`, only its crashes count."""
     if any(name not in role.values or name in role.troubles for name in queries):
         return None
     totals = defaultdict[str, Counter[str]](Counter)
     for sample in (sample for name in queries for sample in role.values[name]):
         if (daemon := _daemon_of(role, sample["labels"], slot)) in role.declaration.daemons:
             totals[daemon][sample["labels"].get("outcome")] += int(sample["value"] + 0.01)  # `increase` extrapolates
+    return totals
+
+
+def _read(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[str, Counts] | None:
+    totals = _totals(role, queries, slot)
+    if totals is None:
+        return None
     return {
         daemon: Counts(
             requests=total["ok"] + total["error"] + total["abandoned"],
