@@ -28,6 +28,7 @@ def count(counter, requests, version="v1", now=0.0, in_maintenance=()):
         (["ann / 500", "ann / 200"] * 30, 30, 30, 0),
         ([f"client{number} /boom 502" for number in range(30)], 0, 30, 0),
         (["ann / 200", "bob / 200", *["ann / 500", "bob / 500"] * 15], 2, 29, 1),
+        (["ann / 500", "ann / 200", "bob / 200"] * 300, 600, 300, 0),
         (["ann /missing 404"] * 100, 100, 0, 0),
     ],
 )
@@ -79,7 +80,7 @@ def test_a_release_that_refuses_connections_counts_every_time():
 
 
 @pytest.mark.parametrize("status", ["503:refused", "500"])
-@pytest.mark.parametrize("rounds", [10, 500])
+@pytest.mark.parametrize("rounds", [10, 510])
 def test_each_page_that_has_worked_since_did_not_fail_before(status, rounds):
     counter = OutcomeCounter()
     count(counter, [f"ann / {status}", f"ann /cart {status}"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 CLIENT_LEFT: Final = b"499"
@@ -37,12 +37,20 @@ def parse_request(head: bytes, text: bytes = b"") -> LoggedRequest | None:
     return LoggedRequest(name, status, cause, seconds, b"".join(query), client, method[1:], url[:-1])
 
 
-def sample_requests(heads: Sequence[bytes], texts: Sequence[bytes]) -> Iterator[LoggedRequest]:
+def sample_requests(
+    heads: Sequence[bytes], texts: Sequence[bytes], wanted_heads: Collection[bytes] = ()
+) -> Iterator[LoggedRequest]:
     """Yield the requests of a small batch, or a sample of a large one, in their order.
 
-    The sample is random, because a fixed stride never sees some pages of a client that requests them in turn.
+    The sample is random, because a fixed stride never sees some pages of a client that requests them in turn. It
+    includes the requests with `wanted_heads`, and all others of the same client for the same URL.
     """
     positions: Sequence[int] = range(len(heads))
     if len(heads) > _SAMPLE_SIZE:
-        positions = sorted(random.Random(texts[0]).sample(positions, _SAMPLE_SIZE))
+        chosen = set(random.Random(texts[0]).sample(positions, _SAMPLE_SIZE))
+        if wanted_heads:
+            visits = [tuple(text.split(b" ", 4)[1:4]) for text in texts]
+            wanted = {visit for head, visit in zip(heads, visits, strict=True) if head in wanted_heads}
+            chosen.update(position for position in positions if visits[position] in wanted)
+        positions = sorted(chosen)
     return filter(None, (parse_request(heads[position], texts[position]) for position in positions))

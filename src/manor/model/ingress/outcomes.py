@@ -92,21 +92,19 @@ class OutcomeCounter:
     ) -> collections.Counter[tuple[str, str]]:
         """Count a batch of log lines by service and outcome. A head is `ROLE/DAEMON STATUS SECONDS [QUERY]`."""
         counts = collections.Counter[tuple[str, str]]()
-        has_errors = False
+        failed_heads = set()
         for head, count in collections.Counter(heads).items():
             request = parse_request(head)
             if request is None:
                 continue
             self._services[request.service].versions.record(versions.get(request.service, ""), now)
             if request.status.startswith(b"5"):
-                has_errors = True
+                failed_heads.add(head)
             elif request.status == CLIENT_LEFT and request.seconds >= _ABANDONED_AFTER_S:
                 counts[request.service, "abandoned"] += count
             else:
                 counts[request.service, "ok"] += count
-        # A batch without errors is the case that must stay cheap.
-        requests = filter(None, map(parse_request, heads, texts)) if has_errors else sample_requests(heads, texts)
-        for request in requests:
+        for request in sample_requests(heads, texts, failed_heads):
             if request.service in in_maintenance or request.status == CLIENT_LEFT:
                 continue
             if request.status.startswith(b"5"):
