@@ -56,6 +56,6 @@ def _is_another_down(role: RoleRound, suspects: Collection[str]) -> bool:
         needs_suspect = not set(role.declaration.with_dependencies([daemon])).isdisjoint(suspects)
         if needs_suspect or daemon in role.state.completed or not role.total(daemon):
             continue
-        if not any(role.ready(daemon, slot, role.placed(daemon, slot), any_age=True) for slot in role.state.slots):
+        if role.is_down(daemon):
             return True
     return False

@@ -201,6 +201,13 @@ class RoleRound:
         node = self.nodes.get(host)
         return node is not None and node.mode == "maintenance" and node.state != "dead"
 
+    def is_serving(self, daemon: str, slot: str) -> bool:
+        return self.ready(daemon, slot, self.placed(daemon, slot), any_age=True) > 0
+
+    def is_down(self, daemon: str) -> bool:
+        """Return whether a daemon has no ready instance of any version."""
+        return not any(self.is_serving(daemon, slot) for slot in self.state.slots)
+
     def ready(
         self,
         daemon: str,

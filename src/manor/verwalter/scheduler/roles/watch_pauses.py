@@ -33,7 +33,7 @@ def affected_daemons(role: RoleRound, changed: Sequence[str]) -> list[str]:
 
 
 def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
-    return [f"{role.name}/{daemon}" for role in roles for daemon in role.declaration.daemons if _is_down(role, daemon)]
+    return [f"{role.name}/{daemon}" for role in roles for daemon in role.declaration.daemons if role.is_down(daemon)]
 
 
 def has_all_reports(role: RoleRound, roles: Sequence[RoleRound]) -> bool:
@@ -55,7 +55,7 @@ def pause_or_resume(role: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
     has_started = update is None or update.hold_ts is not None  # until then, `update_health.py` judges crashes
     if watch.crashes_ts is None and has_started:
         watch.crashes_ts = role.now + watch.settle_ms - SAMPLE_MS
-    down = [daemon for daemon in affected_daemons(role, watch.changed) if _is_down(role, daemon)]
+    down = [daemon for daemon in affected_daemons(role, watch.changed) if role.is_down(daemon)]
     if has_started:
         dependents = (
             name for name in role.declaration.daemons if set(role.declaration.with_dependencies([name])[1:]) & set(down)
@@ -107,16 +107,8 @@ def _gets_requests(role: RoleRound) -> bool:
     update = role.state.update
     if update is None or update.switched_ts is not None:
         return True
-    is_ready = any(_is_ready(role, daemon, update.target) for daemon in role.changed_daemons(update.target))
+    is_ready = any(role.is_serving(daemon, update.target) for daemon in role.changed_daemons(update.target))
     return is_ready and role.declaration.update.strategy != "blue-green"
-
-
-def _is_ready(role: RoleRound, daemon: str, slot: str) -> bool:
-    return role.ready(daemon, slot, role.placed(daemon, slot), any_age=True) > 0
-
-
-def _is_down(role: RoleRound, daemon: str) -> bool:
-    return not any(_is_ready(role, daemon, slot) for slot in role.state.slots)
 
 
 def _hosts(role: RoleRound, roles: Sequence[RoleRound]) -> list[str]:
