@@ -11,6 +11,7 @@ from manor.cli.data import backup
 from manor.cli.data.backup_first import back_up_roles
 from manor.cli.doctor.backups import check_backups
 from manor.config.errors import ManorError
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations import backup_nodes
@@ -27,7 +28,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     schedule = {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}, "blog": {"sandbox": "blog"}}}
     node.schedule_file.write_bytes(msgspec.json.encode({"data": schedule}))
     inventory = Inventory({key: VolumeInfo(key, "a") for key in keys}, {"a"})
-    monkeypatch.setattr(VolumeAccess, "schedule", lambda _: schedule)
+    monkeypatch.setattr(VolumeAccess, "schedule", lambda _: Schedule(schedule))
     monkeypatch.setattr(VolumeAccess, "pins", lambda _: dict.fromkeys(keys, SimpleNamespace(host="a", exists=True)))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: inventory)
     monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(node, request))

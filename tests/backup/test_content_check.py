@@ -18,6 +18,7 @@ from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
 from manor.volumes.disk.unopened import mark_opened
@@ -283,10 +284,12 @@ def test_a_deployed_project_must_mount_what_it_is_given():
     cluster = simulate(site(1, "volumes: [data, files]"))
     settle(cluster)
     schedule = cluster.round().outcome.data
-    volumes = {key: VolumeInfo(key, "n1", users=users_of(schedule, key)) for key in ("site/data", "site/files")}
+    volumes = {
+        key: VolumeInfo(key, "n1", users=users_of(Schedule(schedule), key)) for key in ("site/data", "site/files")
+    }
 
     def check(*keys):
-        return check_mounted([Step(volume=key, target="n1") for key in keys], schedule, volumes)
+        return check_mounted([Step(volume=key, target="n1") for key in keys], Schedule(schedule), volumes)
 
     assert check("site/data") == check("undeployed/data") == []
     assert check("site/data", "site/files", "site/old") == ["the data is in site/old, but no service mounts that"]

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from manor.backup.protocol import Response
 from manor.cli.doctor import backups, production
 from manor.model.backup_status import NodeBackups, RepositoryInUse
+from manor.model.schedule_parts import Schedule
 from manor.volumes.transitions import Event, advance, begin_generation, create
 
 KEY = "p/data"
@@ -28,7 +29,7 @@ def test_after_a_move_and_a_load(monkeypatch, was_saved, is_enabled, warning):
     pin = begin_generation(pin, Event.FILLED, "b", 4000)
     volume = production.VolumeInfo(KEY, pin.host, off_site=pin.off_site)
     inventory = SimpleNamespace(volumes={KEY: volume}, live_nodes={"b"})
-    monkeypatch.setattr(backups.VolumeAccess, "schedule", lambda _: {})
+    monkeypatch.setattr(backups.VolumeAccess, "schedule", lambda _: Schedule())
     monkeypatch.setattr(backups.BackupNodes, "inventory", lambda _: inventory)
     monkeypatch.setattr(backups.BackupNodes, "call", lambda *_: Response(id="c" if is_enabled else ""))
     hosts = [SimpleNamespace(login="b")]
@@ -43,7 +44,7 @@ def test_after_a_move_and_a_load(monkeypatch, was_saved, is_enabled, warning):
 def test_a_repository_on_the_nodes_own_disk_is_warned_of_once(monkeypatch, is_local, is_enabled, warns):
     volumes = {key: production.VolumeInfo(key, "b") for key in (KEY, "p/media")}
     status = NodeBackups(repository=RepositoryInUse(location="/backups", is_local=is_local))
-    monkeypatch.setattr(backups.VolumeAccess, "schedule", lambda _: {})
+    monkeypatch.setattr(backups.VolumeAccess, "schedule", lambda _: Schedule())
     monkeypatch.setattr(backups.BackupNodes, "inventory", lambda _: SimpleNamespace(volumes=volumes, live_nodes={"b"}))
     monkeypatch.setattr(backups.BackupNodes, "call", lambda *_: Response(id="c" * is_enabled, status=status))
     findings = production._check_volumes(SimpleNamespace(any_agent=lambda: None))

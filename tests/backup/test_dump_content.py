@@ -12,6 +12,7 @@ import pytest
 from manor.backup.dump_coverage import has_tables, require_tables
 from manor.backup.model import BackupFailed, Target
 from manor.backup.sqlite_load import load_into_empty
+from manor.model.schedule_parts import Schedule
 from manor.shell import shell_script
 from manor.volumes.capture import CaptureFailed, capture
 from tests.volumes.test_capture import is_accepted
@@ -29,7 +30,7 @@ def dump(path):
 
 
 def target_at(path):
-    return Target("shop", "data", path, {}, Path("master.yaml"))
+    return Target("shop", "data", path, Schedule(), Path("master.yaml"))
 
 
 def test_the_dump_of_a_locked_or_missing_sqlite_database_is_no_backup(tmp_path):

@@ -17,6 +17,7 @@ from manor.provision.clusters import Cluster, Host
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.presence import Label, OutdatedCopy, write_label
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
+from tests.client.responses import decoding_method
 
 FOLLOWER = {"leader": {"hostname": "b"}, "schedule_id": "80cd", "partition": {"majority": True}}
 
@@ -65,7 +66,7 @@ def test_a_node_that_is_cut_off_deletes_no_backup(tmp_path, monkeypatch, lack):
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setattr(leader_contact, "Client", partial(Client, default_port=closed.getsockname()[1]))
         if lack != "stopped":
-            monkeypatch.setattr(Client, "get", lambda *_: FOLLOWER | lack)
+            monkeypatch.setattr(Client, "get", decoding_method(lambda *_: FOLLOWER | lack))
         daemon.take_due_backups(own)
     assert expired == ([] if lack else [KEY])
 
@@ -73,7 +74,7 @@ def test_a_node_that_is_cut_off_deletes_no_backup(tmp_path, monkeypatch, lack):
 def test_commands_pass_over_a_node_that_hears_the_leader_but_lacks_its_schedule(monkeypatch):
     statuses = {"a": FOLLOWER | {"schedule_id": None}, "b": FOLLOWER}
     monkeypatch.setattr(Cluster, "agent", lambda _, host, port: Client(host.name))
-    monkeypatch.setattr(Client, "get", lambda client, _: statuses[client.url])
+    monkeypatch.setattr(Client, "get", decoding_method(lambda client, _: statuses[client.url]))
     hosts = tuple(Host(login=name, name=name, address=name) for name in statuses)
     cluster = Cluster.of_host("a")
     cluster.file.hosts = hosts

@@ -23,6 +23,7 @@ from manor.cli.data.backup_restore import parse_time
 from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.volume_operations import restore
@@ -90,7 +91,7 @@ def test_the_scheduler_says_whether_they_can(has_room, others, node):
     pins = {**dict.fromkeys(others, pin("b")), CACHE: pin("dead")}
     access = SimpleNamespace(
         agent=SimpleNamespace(get=lambda *_: {"a": NodeInfo(), "b": NodeInfo()}),
-        schedule=lambda: {"state": {"_cluster": {"volumes": pins}}},
+        schedule=lambda: Schedule({"state": {"_cluster": {"volumes": pins}}}),
         has_room=lambda _, host: has_room.get(host),
     )
     listing = Response(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)])

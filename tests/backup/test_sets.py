@@ -8,6 +8,7 @@ from manor.backup import due
 from manor.backup.history import expired_in_sets
 from manor.backup.sets import scheduled_set
 from manor.model.backup_status import VolumeBackupStatus
+from manor.model.schedule_parts import Schedule
 from manor.volume_operations.backup_sets import back_up_together
 from manor.volumes.pin import OffSiteBackup
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
@@ -57,7 +58,7 @@ def test_a_command_takes_known_databases_first_and_repeats_files_after_an_unfore
     schedule["state"]["shop"] = {"databases": {"db": "data"}}
     schedule["roles"] = {"shop": {"sandbox": "shop"}}
     nodes = SimpleNamespace(
-        transfer=SimpleNamespace(schedule=lambda: schedule),
+        transfer=SimpleNamespace(schedule=lambda: Schedule(schedule)),
         back_up=lambda key, set_id: taken(1, volume=key, method=methods[key], set_id=set_id),
     )
     attempts = list(back_up_together(nodes, methods))

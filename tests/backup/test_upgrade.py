@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 from manor.demo.wait import wait_until
+from manor.model.schedule_parts import Schedule
 from manor.packaging.deb import build_package
-from manor.volumes.operation import read_operations
 from tests.backup.test_cluster import sftp_repository
 from tests.system import releases
 from tests.system.test_upgrade_compose import deployed_by, upgrade_without_a_restart
@@ -30,7 +30,7 @@ def test_moves_and_restores_work_before_during_and_after_an_upgrade(tmp_path):
 
         def operations():
             schedule = json.loads(cluster.file("node1", "/var/lib/verwalter/schedule.json").read_text())["data"]
-            return {operation.reason for operation in read_operations(schedule).values()}
+            return {operation.reason for operation in Schedule(schedule).operations.values()}
 
         def are_both_ready():
             with contextlib.suppress(ValueError):

@@ -20,13 +20,16 @@ from manor.config.errors import ManorError
 from manor.deployment.plan.review import describe_manual_counts
 from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
+from manor.http.client import Refused
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
 from manor.model.reports import CommandContainer
-from manor.model.responses import Leader, NodeInfo, Status
+from manor.model.responses import Leader, NodeInfo, Problem, Status
 from manor.model.role_state import Setup
+from manor.model.schedule_parts import Schedule
 from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster, ClusterFile
+from tests.client.responses import decoding
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
 
@@ -65,13 +68,13 @@ def manor(tmp_path, monkeypatch, capsys):
     (tmp_path / "compose.yaml").write_text(
         "name: shop\nservices:\n  web: {image: 'web:${TAG:-1}'}\n  tool: {image: tool, profiles: [debug]}\n"
     )
-    envelope = {"schedule": schedule(), "data": schedule()}
+    envelope = {"data": schedule()}
     responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
     responses["/v1/nodes?brief=1"] = responses["/v1/nodes"]
     responses["/v1/delivery/base/shop/v3"] = {"release": {}}
     responses["/v1/status"] = Status(leader=Leader(hostname="a"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
 
     def run(words):
@@ -91,7 +94,7 @@ def test_a_service_that_stays_stopped(reported, shown):
     known["a"] = msgspec.structs.replace(known["a"], state="alive")
     instances = known["a"].report.instances
     instances["shop/web-a.0"] = msgspec.structs.replace(instances["shop/web-a.0"], state=reported)
-    assert ClusterView(schedule(), known).services("shop")["web"].state == shown
+    assert ClusterView(Schedule(schedule()), known).services("shop")["web"].state == shown
 
 
 def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
@@ -110,11 +113,17 @@ def test_ps_lists_stopped_services_and_who_stopped_them(manor, monkeypatch):
 @pytest.mark.parametrize(("severity", "state"), [("critical", "failing"), ("warning", "running")])
 def test_ps_shows_a_ready_service_that_fails_its_requests(manor, severity, state):
     routes = declared_routes("shop/web", {"domains": ["shop.test:8000"]})
-    manor.responses["/v1/schedule"]["schedule"]["network"] = {"ingress": msgspec.to_builtins(routes)}
-    problem = SimpleNamespace(
-        kind="requests_failing", severity=severity, role="shop", subject="web", message="shop: web fails 50%"
+    manor.responses["/v1/schedule"]["data"]["network"] = {"ingress": msgspec.to_builtins(routes)}
+    problem = Problem(
+        since=0,
+        remedy="",
+        kind="requests_failing",
+        severity=severity,
+        role="shop",
+        subject="web",
+        message="shop: web fails 50%",
     )
-    manor.responses["/v1/problems"] = SimpleNamespace(problems=[problem])
+    manor.responses["/v1/problems"] = {"at": 0, "problems": [problem]}
     row = manor(f"ps --status {state}")[1].splitlines()[1]
     assert row.split()[:3] == ["web", state, "1/1"] and row.endswith("  web fails 50%")
 
@@ -139,11 +148,11 @@ def test_ps_lists_jobs_and_one_off_containers(manor):
 
 
 def test_a_service_is_not_stopped_while_a_node_still_reports_it():
-    assert ClusterView(schedule(), nodes("shop/db-a.0")).services("shop")["db"].state == "stopping"
+    assert ClusterView(Schedule(schedule()), nodes("shop/db-a.0")).services("shop")["db"].state == "stopping"
 
 
 def test_a_deployment_warns_of_a_manual_count():
-    (warning,) = describe_manual_counts(schedule(), "shop", {"db", "web"})
+    (warning,) = describe_manual_counts(Schedule(schedule()), "shop", {"db", "web"})
     assert "db was stopped by ann" in warning and "`manor scale -p shop db=auto`" in warning
 
 
@@ -161,7 +170,7 @@ def test_releases_show_changes_and_evidence(manor):
 
 
 def test_releases_tell_what_became_of_each_on_an_older_node(manor):
-    manor.responses["/v1/releases/shop/history"] = None
+    manor.responses["/v1/releases/shop/history"] = Refused("no such route", 404, {})
     listing, _, warning = manor("releases --json")[1].partition("manor releases: ")
     assert "too old to tell changes and verdicts" in warning
     found = [(one["version"], one["result"], one["reason"]) for one in json.loads(listing)]
@@ -224,7 +233,7 @@ def test_the_table_of_signals_is_that_of_linux():
 
 
 def test_down_keeps_the_volumes_of_a_removed_role_in_the_same_sandbox(manor):
-    manor.responses["/v1/schedule"]["schedule"]["roles"]["removed"]["sandbox"] = "shop"
+    manor.responses["/v1/schedule"]["data"]["roles"]["removed"]["sandbox"] = "shop"
     status, output = manor("down -v --dry-run")
     assert status == 1 and "shares its sandbox with removed" in output
 
@@ -276,7 +285,7 @@ def test_bash_completes_commands_and_their_options(manor):
 
 def test_a_one_off_container_runs_where_its_volume_is():
     def plan(data, service, reachable="ab"):
-        view = ClusterView(data, nodes())
+        view = ClusterView(Schedule(data), nodes())
         return plan_one_off(view, "shop", service, deployed_setup(view, "shop", service), reachable)
 
     data = schedule()
@@ -284,7 +293,7 @@ def test_a_one_off_container_runs_where_its_volume_is():
     assert plan(data, "db") == OneOff("b", ["--image", "db.1", "/c", "shop", "db"])
     with pytest.raises(ManorError, match="must run on b, which has its volume"):
         plan(data, "db", "a")
-    silent = ClusterView(data, nodes() | {"b": NodeInfo(state="unmanaged")})
+    silent = ClusterView(Schedule(data), nodes() | {"b": NodeInfo(state="unmanaged")})
     with pytest.raises(ManorError, match="does not report, where `db` has its volume; run `systemctl start verwalter`"):
         plan_one_off(silent, "shop", "db", deployed_setup(silent, "shop", "db"), "ab")
     data["state"]["_cluster"]["volumes"]["shop/data"]["lock"] = {"id": "1", "reason": "a move", "until_ts": 0}
@@ -298,7 +307,7 @@ def test_a_one_off_container_runs_where_its_volume_is():
 def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():
     def node(volumes=()):
         setup = Setup(image="web.1", config="/c", volumes=list(volumes), shipped_volumes=["files"])
-        return plan_one_off(ClusterView(data, nodes()), "shop", "tool", setup, "ab").node
+        return plan_one_off(ClusterView(Schedule(data), nodes()), "shop", "tool", setup, "ab").node
 
     data = schedule()
     pins = data["state"]["_cluster"]["volumes"]
@@ -323,9 +332,9 @@ def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():
 )
 def test_a_declared_command_is_named_as_in_earlier_releases(manor, monkeypatch, words, cluster, arguments):
     commands = {"site": {"commands": {"migrate": {}}}}
-    response = {"schedule": {"roles": {"site": {}}, "nodes": {"a": {"roles": commands}}}}
+    response = {"data": {"roles": {"site": {}}, "nodes": {"a": {"roles": commands}}}}
     responses, calls = {"/v1/schedule": response, "/v1/nodes": {}}, []
-    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))
     monkeypatch.setattr("manor.cli.projects.run.reachable_hosts", lambda _: {"a": None})
 
     def script_command(context, _host, _script, words, **_options):

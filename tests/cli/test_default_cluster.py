@@ -10,6 +10,7 @@ from manor.cli import project
 from manor.cli.clusters import Cluster, ClusterFile, Host, NoCluster
 from manor.cli.default_cluster import default_cluster
 from manor.http.client import Client, NoConnection
+from tests.client.responses import decoding_method
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +65,7 @@ def test_a_local_daemon_wins_only_outside_a_project(tmp_path):
 
 def test_a_cluster_is_found_by_its_own_name_where_it_was_not_set_up(tmp_path, monkeypatch):
     """The web UI suggests `--cluster NAME`, also to colleagues and on nodes."""
-    monkeypatch.setattr(Client, "get", lambda *_: {"cluster": "blog"})
+    monkeypatch.setattr(Client, "get", decoding_method(lambda *_: {"cluster": "blog"}))
     (tmp_path / "manor.yaml").write_text("cluster: deploy@web1\nroles: {}\n")
     assert project.choose_cluster("blog").name == "deploy@web1"
     with pytest.raises(NoCluster):

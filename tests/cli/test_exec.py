@@ -14,6 +14,7 @@ from manor.cli.services import exec as manor_exec
 from manor.cli.services import top
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo
+from tests.client.responses import decoding
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.machine import BIN, SLEEPER
 
@@ -60,8 +61,8 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     report = {"id": "b", "hostname": "b", "at": 0, "instances": {"shop/web-b.0": {"state": "ready", "since": 0}}}
     nodes = msgspec.convert({"b": {"report": report}}, dict[str, NodeInfo])
-    responses = {"/v1/schedule": {"schedule": SCHEDULE}, "/v1/status": {"hostname": "b"}, "/v1/nodes": nodes}
-    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=lambda path, *_: responses[path]))
+    responses = {"/v1/schedule": {"data": SCHEDULE}, "/v1/status": {"hostname": "b"}, "/v1/nodes": nodes}
+    monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster.of_host(THIS_MACHINE))
 
     assert manor_exec.main(["store/web", "--", "sh", "-c", 'echo $LITHOS_NAME "$0"; exit 7', "it's  $HOME"]) == 7

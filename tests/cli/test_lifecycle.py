@@ -13,6 +13,7 @@ from manor.deployment.runs.dependencies import Dependency, plan_dependencies, st
 from manor.deployment.runs.exits import Exit, ExitWatch
 from manor.deployment.services import ClusterView, ServiceStatus
 from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo, RoleInfo
+from manor.model.schedule_parts import Schedule
 from tests.cli.test_commands import nodes, schedule
 from tests.client.clock import virtual_clock as virtual_clock
 
@@ -89,7 +90,10 @@ def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
 
     known = {"a": node(["web.1"]), "joined": NodeInfo(), "empty": node(), "fetching": node(["db.1"])}
     known |= {"dead": node(state="dead"), "drained": node(mode={"mode": "drain"})}
-    before, after = ClusterView(schedule(), known), ClusterView(schedule(), dict.fromkeys(known, node(["web.1"])))
+    before, after = (
+        ClusterView(Schedule(schedule()), known),
+        ClusterView(Schedule(schedule()), dict.fromkeys(known, node(["web.1"]))),
+    )
     assert scaling.nodes_without_images(before, "shop", {"web": 1, "db": 1}) == []
     views, messages = [before, before, after], []
     show(monkeypatch, lambda: views.pop(0))
@@ -98,7 +102,7 @@ def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
 
 
 def test_ps_calls_a_service_running_while_only_its_surplus_stops():
-    web = ClusterView(schedule(), nodes("shop/web-a.0", "shop/web-b.0")).services("shop")["web"]
+    web = ClusterView(Schedule(schedule()), nodes("shop/web-a.0", "shop/web-b.0")).services("shop")["web"]
     state, *_, note = ps._cells(web)
     assert (state, note) == ("running", "other instances are still stopping")
 

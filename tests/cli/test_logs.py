@@ -6,7 +6,6 @@ import time
 from types import SimpleNamespace
 from urllib.parse import parse_qsl, urlsplit
 
-import msgspec
 import pytest
 
 from manor.cli.services import logs
@@ -18,6 +17,7 @@ from manor.verwalter.api import log_search
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.settings import Ingress
+from tests.client.responses import decoding
 
 
 class Node:
@@ -71,7 +71,8 @@ def node(nodes):
 def run(nodes, monkeypatch, capsys):
     """Run the command; returns the texts of its lines, and its stderr."""
 
-    def get(path, into=None):
+    @decoding
+    def get(path):
         if path == "/v1/nodes":
             return nodes
         if path == "/v1/schedule":
@@ -79,7 +80,7 @@ def run(nodes, monkeypatch, capsys):
         query = dict(parse_qsl(urlsplit(path).query))
         node = nodes[query.pop("node")]
         page = node.access(**query) if path.startswith("/v1/logs/access/") else node.page(**query)
-        return msgspec.json.decode(msgspec.json.encode(page), type=into)
+        return page
 
     def run(words):
         assert logs.logs([*words.split(), "--json"]) == 0
@@ -312,6 +313,8 @@ def test_a_service_may_have_the_name_of_its_project(node, run, tmp_path, monkeyp
 def test_a_service_may_have_the_name_of_anothers_entry(node, run):
     node.write("from web\n", name="web-a.0", age_s=20)
     assert run("shop/web-a")[0] == ["from web"]
-    node.schedule["state"] = {"shop": {"slots": {"a": {"daemons": {"web-a": {"image": "web.1"}}}}}}
+    node.schedule["state"] = {
+        "shop": {"slots": {"a": {"version": "v1", "daemons": {"web-a": {"image": "web.1", "config": "/web.yaml"}}}}}
+    }
     node.write("from web-a\n", name="web-a-a.0", age_s=10)
     assert (run("shop/web")[0], run("shop/web-a")[0]) == (["from web"], ["from web-a"])

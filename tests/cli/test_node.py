@@ -14,6 +14,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client, Refused
 from manor.model.responses import Leader, NodeInfo, NodeMode, Status
+from manor.model.schedule_parts import Schedule
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import forget_nodes, view_of
@@ -21,6 +22,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step
 from tests.client.clock import VirtualClock
+from tests.client.responses import decoding
 
 
 def view(pins=None, copies="", **states):
@@ -30,7 +32,7 @@ def view(pins=None, copies="", **states):
         sandbox = {"volumes": ["data"] * (name in copies), "free_gib": free_gib}
         report = {"id": name, "hostname": name, "at": 0, "sandboxes": {"shop": sandbox}}
         nodes[name] = msgspec.convert({"state": state, "report": report}, NodeInfo)
-    return view_of(nodes, {"state": {"_cluster": {"volumes": pins or {}}}})
+    return view_of(nodes, Schedule({"state": {"_cluster": {"volumes": pins or {}}}}))
 
 
 def pinned(host, **more):
@@ -138,7 +140,7 @@ def test_a_node_that_was_just_forgotten_is_not_asked_for_its_volume():
     cluster = {"forgotten": {"a": 1}, "volumes": pinned("a")}
     nodes = {"a": {"state": "suspect", "report": None}, "b": {"state": "alive", "report": None}}
     responses = {"/v1/schedule": {"data": {"state": {"_cluster": cluster}}}, "/v1/nodes": nodes}
-    volumes = Volumes(VolumeAccess(None, SimpleNamespace(get=responses.get), print))
+    volumes = Volumes(VolumeAccess(None, SimpleNamespace(get=decoding(responses.get)), print))
     with pytest.raises(ManorError, match="is on a, which is dead"):
         volumes.move(Namespace(name="shop/data", node="b"))
 
@@ -149,7 +151,7 @@ def remove_during_move(removal, monkeypatch):
     pins, drained = pinned("a"), []
     move = Operation(reason="a move to b", steps=[Step(volume="shop/data", source="a", target="b")])
     responses = {"/v1/status": Status(leader=Leader(hostname="c")), "/v1/nodes?brief=1": {}}
-    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=lambda path, *_: responses[path]))
+    survivors = SimpleNamespace(any_agent=lambda: SimpleNamespace(get=decoding(responses.__getitem__)))
 
     def refuse(*_, **__):
         raise ManorError(move.busy_message)
@@ -202,7 +204,9 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
     monkeypatch.setattr(wait, "clock", VirtualClock())
     leaders = [Leader(hostname="a"), None, Leader(hostname="b")]
     members = {"a": {"former_ids": []}}
-    agent = SimpleNamespace(get=lambda path, *_: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
+    agent = SimpleNamespace(
+        get=decoding(lambda path: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
+    )
     monkeypatch.setattr("manor.cli.nodes.removal.node_action", lambda *_, **__: members.clear())
     assert removal._leave_while_running(agent, "a")
     assert not leaders
@@ -212,10 +216,11 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
 def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_available):
     reports = [None, {"id": "a", "hostname": "a", "at": 0, **fields}]
 
-    def get(path, kind=object):
+    @decoding
+    def get(path):
         if path != "/v1/nodes":
             return Status(leader=Leader(hostname="a")) if path == "/v1/status" else {"data": {}}
-        return msgspec.convert({"a": {"state": "alive", "report": reports.pop(0)}, "b": {"state": "dead"}}, kind)
+        return {"a": {"state": "alive", "report": reports.pop(0)}, "b": {"state": "dead"}}
 
     assert Operations(SimpleNamespace(get=get), None, print).are_available() == is_available
     assert not reports
@@ -224,7 +229,7 @@ def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_av
 def test_the_last_node_needs_no_schedule_to_be_removed(removal, monkeypatch):
     requested = []
 
-    def get(path):
+    def get(path, _into):
         requested.append(path)
         raise Refused("no schedule yet", 404, {})
 

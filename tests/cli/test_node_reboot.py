@@ -13,10 +13,12 @@ from manor.config.errors import ManorError
 from manor.deployment.nodes.drain import describe_residents
 from manor.kernel import pending_reboot
 from manor.model.responses import Leader, Status
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
 from manor.volumes.replication import PoolHealth
+from tests.client.responses import decoding_method
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 
 BOOT_MS = 40_000
@@ -55,13 +57,14 @@ class World(wait.Clock):
     def now(self):
         return self.play.now / 1000
 
-    def get(self, path, shape=None):
+    @decoding_method
+    def get(self, path):
         if path == "/v1/status":
             return Status(leader=Leader(hostname="n1"))
         if path == "/v1/schedule":
-            return {"schedule": self.play.schedule}
-        nodes = describe_nodes(self.play._input()["nodes"], self.play.schedule)
-        return nodes if shape else msgspec.to_builtins(nodes)
+            return {"data": self.play.schedule}
+        nodes = describe_nodes(self.play._input()["nodes"], Schedule(self.play.schedule))
+        return nodes
 
     def send_action(self, action):
         return answer_to(self.play, **action)

@@ -7,6 +7,7 @@ from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
 from manor.client import changes
 from manor.http.client import NoConnection
+from manor.model.schedule_parts import Schedule
 
 SCHEDULE = {"nodes": {"a": {"roles": {"shop": {"daemons": {"db-a": {"daemon": "db"}}}}}}}
 
@@ -22,7 +23,9 @@ def shop(tmp_path, monkeypatch):
 
 
 which = Command("which", "", lambda context: print(*context.project.service("db")), project=True)
-scheduled = Command("which", "", lambda context: print(*context.project.service("db", SCHEDULE)), project=True)
+scheduled = Command(
+    "which", "", lambda context: print(*context.project.service("db", Schedule(SCHEDULE))), project=True
+)
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from manor.cli.nodes import status
 from manor.http.client import NoConnection
 from manor.model.responses import Problem, Problems, Status
 from manor.provision.clusters import Host
+from tests.client.responses import decoding
 
 NODES = {
     "a": {"self": True},
@@ -28,7 +29,8 @@ def test_the_override_is_named_for_another_node_than_the_one_that_responds(monke
     responses["a"]["/v1/problems"] = problems("no_leader", node="a")
 
     def agent(host, **_):
-        def get(path, *_):
+        @decoding
+        def get(path):
             assert host.name != "d", "a dead node would delay the command"
             if host.name not in responses:
                 raise NoConnection("refused")

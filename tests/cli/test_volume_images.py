@@ -6,11 +6,14 @@ import pytest
 
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
+from manor.model.responses import Caller
+from manor.model.schedule_parts import Schedule
 from manor.model.views.storage import ReplicatedVolume
 from manor.volume_operations import remove
 from manor.volumes.replication import PoolHealth
+from tests.client.responses import decoding
 
-ADMIN = SimpleNamespace(name="me", role="admin", acts_on=[])
+ADMIN = Caller(name="me", role="admin", acts_on=[])
 
 
 @pytest.mark.parametrize("pinned_to", [None, "a"])
@@ -18,8 +21,8 @@ def test_the_last_copy_on_a_node_does_not_take_an_image_along(monkeypatch, pinne
     images = {"blog+data+00000000": 1, "shop+data+11111111": 1}
     monkeypatch.setattr(remove, "fetch_storage", lambda agent: SimpleNamespace(unused_images=images, pool=None))
     responses = {"/v1/nodes": {}, "/v1/whoami": ADMIN}
-    agent = SimpleNamespace(get=lambda path, *_: responses[path])
-    command = volumes.Volumes(SimpleNamespace(schedule=dict, agent=agent))
+    agent = SimpleNamespace(get=decoding(responses.__getitem__))
+    command = volumes.Volumes(SimpleNamespace(schedule=Schedule, agent=agent))
     command._inventory.volumes["shop/data"] = volumes.VolumeInfo(
         "shop/data", pinned_to, copies=[] if pinned_to else ["a"]
     )
@@ -32,7 +35,7 @@ def test_without_ceph_only_an_ordinary_volume_is_deleted(monkeypatch):
     storage = SimpleNamespace(enabled=True, pool=PoolHealth(error="no monitor responds"), volumes=[replicated])
     monkeypatch.setattr(remove, "fetch_storage", lambda agent: storage)
     calls = []
-    agent = SimpleNamespace(get=lambda *_: ADMIN)
+    agent = SimpleNamespace(get=decoding(lambda _: ADMIN))
     transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call), say=calls.append)
 
     with pytest.raises(ManorError, match=r"nothing was changed.*no monitor responds"):

@@ -14,8 +14,9 @@ from manor.model.responses import Leader, Status
 from manor.model.views.storage import ReplicatedVolume
 from manor.volumes.replication import PoolHealth
 from tests.client.clock import VirtualClock
+from tests.client.responses import decoding
 
-AGENT = SimpleNamespace(get=lambda path, *_: Status(leader=Leader(hostname="a")) if path == "/v1/status" else {})
+AGENT = SimpleNamespace(get=decoding(lambda path: Status(leader=Leader(hostname="a")) if path == "/v1/status" else {}))
 
 
 def report(monkeypatch, *states, pool=None):

@@ -17,7 +17,7 @@ import pytest
 
 from manor import cli
 from manor.cli.runner import FAILED, INTERRUPTED, NO_CONNECTION, NOT_AUTHORISED
-from manor.model.allowed_domains import read_allowed_domains
+from manor.model.schedule_parts import Schedule
 from tests.client.troubled_cluster import LEADER, NODES, QUERIED, WORKER, TroubledCluster
 from tests.client.troubled_nodes import (
     VOLUME,
@@ -139,7 +139,7 @@ def is_replaced(cluster):
 
 
 def allows_domain(cluster):
-    return "a.shop.test" in read_allowed_domains(cluster.play.schedule)
+    return "a.shop.test" in Schedule(cluster.play.schedule).allowed_domains
 
 
 def unaffected_by(*troubles):

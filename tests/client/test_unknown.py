@@ -7,6 +7,7 @@ import pytest
 from manor.client.push import _Push
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import take_inventory
 from manor.volume_operations.lookup import find_volume
 from manor.volume_operations.remove import RemoveRequest, plan_removal
@@ -58,7 +59,7 @@ def test_a_domain_is_not_called_revoked_by_a_node_without_a_leader(cluster):
 
 def test_the_copies_of_a_node_without_a_report_are_unknown():
     schedule = {"state": {"_cluster": {"volumes": {"shop/data": {"host": "a", "ts": 1}}}}}
-    inventory = take_inventory(schedule, {"b": NodeInfo(state="unmanaged")})
+    inventory = take_inventory(Schedule(schedule), {"b": NodeInfo(state="unmanaged")})
     with pytest.raises(ManorError, match="b does not report, so its copies are unknown"):
         plan_removal(inventory, RemoveRequest(name="data", node="b"))
     with pytest.raises(ManorError, match="b does not report, and may have others"):

@@ -23,6 +23,7 @@ from manor.model.health.problems import find_problems
 from manor.model.responses import Leader, NodeOffer, Status
 from manor.model.rules.majority import describe_lost_majority
 from manor.model.schedule import found_at, hash_of
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -136,7 +137,7 @@ class TroubledCluster(VirtualClock):
         return {life["image"] for life in lives if life["ends"] == math.inf}
 
     def view(self):
-        return ClusterView(self.play.schedule, describe_nodes(self._nodes, self.play.schedule))
+        return ClusterView(Schedule(self.play.schedule), describe_nodes(self._nodes, Schedule(self.play.schedule)))
 
     def advance(self, seconds):
         end = self.time + seconds
@@ -259,16 +260,16 @@ class TroubledCluster(VirtualClock):
             seen = {
                 name: own if is_led or name in (node, *self.lost) else own | alone for name, own in self._nodes.items()
             }
-            return describe_nodes(seen | {node: seen[node] | {"state": "alive"}}, schedule)
+            return describe_nodes(seen | {node: seen[node] | {"state": "alive"}}, Schedule(schedule))
 
         def roles():
-            view = ClusterView(schedule, nodes())
-            return describe_roles(schedule, view.nodes, view.instances)
+            view = ClusterView(Schedule(schedule), nodes())
+            return describe_roles(Schedule(schedule), view.nodes, view.instances)
 
         def problems():
-            view = ClusterView(schedule, nodes())
+            view = ClusterView(Schedule(schedule), nodes())
             status = Status(hostname=LEADER, leader=Leader(hostname=LEADER))
-            seen = {"nodes": view.nodes, "schedule": schedule, "roles": roles(), "instances": view.instances}
+            seen = {"nodes": view.nodes, "schedule": Schedule(schedule), "roles": roles(), "instances": view.instances}
             return find_problems(health.HealthSnapshot(now=self.play.now, status=status, from_leader=True, **seen))
 
         no_leader = {"kind": "no_leader", "severity": "critical", "since": 0, "message": "no leader", "remedy": "wait"}
@@ -286,7 +287,7 @@ class TroubledCluster(VirtualClock):
             "/v1/schedule": lambda: {"data": schedule},
             "/v1/nodes": nodes,
             "/v1/roles": roles,
-            "/v1/instances": lambda: ClusterView(schedule, nodes()).instances,
+            "/v1/instances": lambda: ClusterView(Schedule(schedule), nodes()).instances,
             "/v1/problems": lambda: {"at": 0, "problems": problems() if is_led else [no_leader]},
             "/v1/placement": lambda: offers,
             "/v1/logs/shipped/shop": list,

@@ -9,10 +9,10 @@ from manor.lithos.commands.boot_override import Overridden
 from manor.model.backup_status import NodeBackups
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest
+from manor.model.schedule_parts import Schedule
 from manor.shell import shell_script
 from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection
-from manor.volumes.operation import Milestone, Phase, read_operations
-from manor.volumes.pin import read_pins
+from manor.volumes.operation import Milestone, Phase
 from tests.client.troubled_cluster import LEADER, WORKER
 from tests.verwalter.scheduler.simulated_cluster import edit_input
 
@@ -48,7 +48,7 @@ def add_volume(cluster):
     def report(document):
         cluster.stop_s = min(cluster.stop_s, 70)  # a lease is renewed by the real clock, and so would expire
         progress = {}
-        for id, operation in read_operations(cluster.play.schedule).items():
+        for id, operation in Schedule(cluster.play.schedule).operations.items():
             is_copied = cluster.play.now - operation.phase_ts >= 1000 * cluster.copy_s
             stage = _MILESTONES.get(operation.phase, Milestone.PREPARED if is_copied else Milestone.STARTED)
             progress[id] = {"stage": stage.value}
@@ -96,7 +96,7 @@ def add_volume(cluster):
 
 
 def pin_of_volume(cluster):
-    return read_pins(cluster.play.schedule).get(VOLUME)
+    return Schedule(cluster.play.schedule).pins.get(VOLUME)
 
 
 def add_backups(cluster):

@@ -19,6 +19,7 @@ from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes, scheduled_routes
 from manor.model.reports import INGRESS_FORMAT
 from manor.model.rules.releases import declared_role, for_older_clients
+from tests.client.responses import decoding
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.deployment.planned_cluster import PlannedCluster
@@ -196,7 +197,7 @@ def test_only_compress_needs_the_newest_ingress(known, compress, refused):
     node = SimpleNamespace(state="alive", report=SimpleNamespace(ingress_format=known))
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": {"a": node}}
     routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
-    problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
+    problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)
     assert list(problems.values()) == ["manor on a is too old for `compress`; upgrade with `manor setup`"] * refused
 
 
@@ -254,7 +255,7 @@ def test_host_mode_needs_direct_ports():
     sandbox = SimpleNamespace(allowances_of=lambda _: Allowances(ports=((25, 25),)))
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": sandbox, "/v1/nodes?brief=1": {}}
     routes = declared_routes("shop/web", {"publish": ["25:25 host"]})
-    (problem,) = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes).values()
+    (problem,) = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes).values()
     assert "`manor sandbox allow shop --direct-ports`" in problem
 
 
@@ -268,7 +269,7 @@ def test_older_nodes_are_named(key, declared, features):
     nodes = {"a": SimpleNamespace(state="alive", report=report)}
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": nodes}
     routes = declared_routes("shop/web", declared)
-    problems = route_problems(SimpleNamespace(get=lambda path, *_: responses[path]), ["shop"], routes)
+    problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)
     expected = [] if features else [f"manor on a is too old for `{key}`; upgrade with `manor setup`"]
     assert list(problems.values()) == expected
 

@@ -10,6 +10,7 @@ from manor.deployment.services import ClusterView
 from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer
+from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 
@@ -60,7 +61,7 @@ class PlannedCluster:
             for instance in report["instances"].values():
                 instance.update(state="failed", error="exit status 3")
         nodes = msgspec.convert({"node1": {"state": "alive", "report": report}}, dict[str, NodeInfo])
-        return ClusterView(self._play.schedule, nodes | dict.fromkeys(self.idle_nodes, NodeInfo()))
+        return ClusterView(Schedule(self._play.schedule), nodes | dict.fromkeys(self.idle_nodes, NodeInfo()))
 
     def get(self, path, into=object):
         view = self.view()

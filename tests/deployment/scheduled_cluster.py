@@ -10,6 +10,7 @@ from manor.client import wait
 from manor.deployment.services import ClusterView
 from manor.features import Feature
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from tests.client.clock import VirtualClock
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, simulate
 
@@ -32,7 +33,7 @@ class ScheduledCluster:
 
     def get(self, path, into=object):
         nodes = {host: {"report": report | {"features": self.features}} for host, report in self._reports.items()}
-        view = ClusterView(self.play.schedule, msgspec.convert(nodes, dict[str, NodeInfo]))
+        view = ClusterView(Schedule(self.play.schedule), msgspec.convert(nodes, dict[str, NodeInfo]))
         responses = {"/v1/schedule": {"data": view.schedule}, "/v1/nodes": view.nodes, "/v1/roles": view.projects}
         responses["/v1/status"] = {"leader": {"hostname": "n1"}}
         return msgspec.convert(msgspec.to_builtins(responses[path.partition("?")[0]]), into)

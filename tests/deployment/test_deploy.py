@@ -39,6 +39,7 @@ from manor.model.output_page import OutputPage
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Problem, Problems, RoleInfo, Status
 from tests.client.clock import virtual_clock
+from tests.client.responses import decoding, decoding_method
 from tests.compose.unbuilt_release import release_with
 
 __all__ = ["virtual_clock"]
@@ -52,7 +53,8 @@ def progress(role, version, problems=()):
 def follow_site(roles, version, problems=()):
     """Follow the role `site`, which goes to its next state at each look."""
 
-    def get(path, *_):
+    @decoding
+    def get(path):
         return {"site": next(roles)} if path == "/v1/roles" else Problems(at=0, problems=list(problems))
 
     follow.follow_releases(Session(Connection(SimpleNamespace(get=get)), JsonDisplay()), {"site": version})
@@ -61,7 +63,7 @@ def follow_site(roles, version, problems=()):
 def test_an_update_begins_when_the_scheduler_has_seen_the_release() -> None:
     role = {"version": "v1", "versions": ["v1"]}
     answers = [role, role, {"version": "v1", "versions": ["v2", "v1"]}]
-    agent = cast(Client, SimpleNamespace(get=lambda _: {"site": answers.pop(0)}))
+    agent = cast(Client, SimpleNamespace(get=decoding(lambda _: ({"site": answers.pop(0)}))))
     release = release_with({}, name="site", version="v2")
     assert updates.seen_release(agent, release)["versions"] == ["v2", "v1"]
     assert answers == []
@@ -173,11 +175,12 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     said: list[Any] = []
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
 
-    def get(_client, path, *_into):
+    @decoding_method
+    def get(_client, path):
         if path == "/v1/problems":
             return Problems(at=0, problems=[])
         if path.startswith("/v1/next-schedule"):
-            return SimpleNamespace(hash="")
+            return {"hash": ""}
         if path == "/v1/roles":
             return {"site": answers.pop(0)}
         return {} if path.startswith("/v1/nodes") else {"release": {}}
@@ -259,7 +262,8 @@ class BusyCluster:
         self.states = [None, *states]
         self.started = []
 
-    def get(self, path, *_):
+    @decoding_method
+    def get(self, path):
         if path == "/v1/status":
             return LED
         self.states = self.states[1:] or self.states
@@ -318,7 +322,7 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
     states = iter([None, {"from": "v1", "to": "v2", "direction": "backward"}, None])
     responses = [{"ok": False, "error": "a rollback is running"}] * 2 + [{"ok": True}]
     agent = SimpleNamespace(
-        get=lambda path, *_: LED if path == "/v1/status" else {"site": {"version": "v1", "update": next(states)}},
+        get=decoding(lambda path: LED if path == "/v1/status" else {"site": {"version": "v1", "update": next(states)}}),
         send_action=lambda _: responses.pop(0),
     )
     updates.begin(agent, release_with({}, name="site", version="v3"), LinesDisplay())
@@ -398,7 +402,7 @@ def test_the_later_steps_are_imported_while_vagga_builds(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("image", "comparisons"), [("web.1", 1), ("web.2", 0)])
 def test_a_node_compares_a_release_only_if_it_has_the_running_images(tmp_path, image, comparisons):
     responses = {"/v1/delivery/base/shop/v1": {"release": {"daemons": {"web": {"image": "web.1"}}}}}
-    agent = Mock(get=lambda path, *_: responses.get(path, {}))
+    agent = Mock(get=decoding(lambda path: responses.get(path, {})))
     spec = ReleaseSpec.read({"daemons": {"web": {"image": image}}})
     release = BuiltRelease("shop", ProjectRole(image="web"), tmp_path, image, spec)
     change = deployment_of(Connection(agent), release, RoleInfo(version="v1"), ())
@@ -410,7 +414,8 @@ def test_a_rollback_goes_to_the_named_version_or_nowhere():
     role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
     sent = []
 
-    def get(path, *_):
+    @decoding
+    def get(path):
         return {} if path.startswith("/v1/nodes") else {"site": role, "release": {}}
 
     agent = SimpleNamespace(get=get, send_action=sent.append)

@@ -11,6 +11,7 @@ from manor.deployment.state import fetch_state
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.guarantees import Effect, Topic
+from tests.client.responses import decoding
 from tests.compose.unbuilt_release import unbuilt_release
 
 DATA = {"/db": {"volume": "data"}}
@@ -61,7 +62,7 @@ def test_the_guarantees_of_a_rollback_to_the_old_name(tmp_path, options):
         "/v1/nodes": {},
         "/v1/delivery/base/shop/v2": {"release": renamed.document},
     }
-    reads = SimpleNamespace(get=lambda path, *_, **__: responses[path])
+    reads = SimpleNamespace(get=decoding(responses.__getitem__))
 
     plan = make_plan(fetch_state(reads, "shop", RoleInfo(version="v2"), old), Wanted(release=old, rollback_to="v1"))
 

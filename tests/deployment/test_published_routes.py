@@ -8,12 +8,13 @@ from manor.compatibility.retired.deployment.rollout import describe_ports, site_
 from manor.deployment.assemble.route_check import check_routes
 from manor.deployment.release import DeployFailed
 from manor.model.responses import CertificateInfo
+from tests.client.responses import decoding
 from tests.compose.unbuilt_release import release_with
 
 
 def test_a_domain_that_gets_no_certificate_is_shown_with_http():
     certificates = [CertificateInfo(domain="a.test"), CertificateInfo(domain="b.test", source="own")]
-    agent = SimpleNamespace(get=lambda *_: certificates)
+    agent = SimpleNamespace(get=decoding(lambda _: certificates))
     assert site_urls(agent, ["a.test", "b.test"]) == ["http://a.test", "https://b.test"]
 
 
@@ -26,7 +27,7 @@ def test_published_ports_are_listed_by_service():
 def agent_with_ports(count):
     ports = {f"{port}/tcp": 61_001 + port for port in range(count)}
     schedule = {"network": {"services": {"blog/web": {"ports": ports}, "shop/web": {"ports": {"80/tcp": 65_535}}}}}
-    return SimpleNamespace(get=lambda _: {"data": schedule})
+    return SimpleNamespace(get=decoding(lambda _: ({"data": schedule})))
 
 
 def test_the_ports_of_other_projects_count_towards_the_limit_of_the_cluster():

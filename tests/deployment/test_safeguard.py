@@ -4,7 +4,6 @@ import io
 import os
 import subprocess
 import sys
-from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -19,6 +18,7 @@ from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.question import OnHazard, choose_reaction
 from manor.deployment.release import DeployFailed
 from manor.model.responses import Status
+from tests.client.responses import decoding_method
 from tests.compose.unbuilt_release import release_with
 
 ACME = "https://ci:token@git.example.com/acme/shop.git"
@@ -56,7 +56,8 @@ class Cluster:
         }
         self.said = []
 
-    def get(self, path, _into=None):
+    @decoding_method
+    def get(self, path):
         return self.responses.get(path, {})
 
     def say(self, text):
@@ -171,7 +172,7 @@ def test_a_project_that_is_renamed_while_it_is_down(acme):
     cluster.role.update(version=None, volumes={})
     assert cluster.check(acme, name="store") == ""  # its volumes are deleted too
     pins = {key: {"host": "node1", "ts": 1} for key in ("shop/data", "store/data")}
-    cluster.responses["/v1/schedule"] = {"schedule": {"state": {"_cluster": {"volumes": pins}}}}
+    cluster.responses["/v1/schedule"] = {"data": {"state": {"_cluster": {"volumes": pins}}}}
     assert "last ran as `shop`, which has its current data in the volume `data`" in cluster.check(acme, name="store")
 
     cluster.responses["/v1/roles"]["store"] = {"version": None, "versions": ["v2"]}
@@ -218,7 +219,7 @@ def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, reaction):
 @pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
 def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
     cluster = Cluster(acme)
-    old = SimpleNamespace(state="alive", report=SimpleNamespace(features=None, state_format=2, ingress_format=1))
+    old = {"report": {"id": "1", "hostname": "node1", "at": 0, "state_format": 2}}
     cluster.responses["/v1/nodes?brief=1"] = {"node1": old}
 
     def check(backup):

@@ -22,6 +22,7 @@ from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status
 from tests.client.clock import virtual_clock
+from tests.client.responses import decoding
 from tests.compose.unbuilt_release import release_with
 
 __all__ = ["virtual_clock"]
@@ -197,8 +198,9 @@ def test_a_new_protection_of_a_route_must_be_in_force():
 def test_the_removal_of_the_last_route_is_awaited():
     left = [{"a": node()}, {"a": node(routes=routes_digest([]))}]
 
-    def get(path, kind=None):
-        return {"data": {}} if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
+    @decoding
+    def get(path):
+        return {"data": {}} if path == "/v1/schedule" else left.pop(0)
 
     verify(
         Session(Connection(SimpleNamespace(get=get)), LinesDisplay()),
@@ -212,8 +214,9 @@ def test_maintenance_is_awaited_on_each_node_that_can_tell(before, after):
     left = [{"a": node(in_maintenance=shown), "old": node()} for shown in (before, after)]
     schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
 
-    def get(path, kind=None):
-        return schedule if path == "/v1/schedule" else msgspec.convert(left.pop(0), kind)
+    @decoding
+    def get(path):
+        return schedule if path == "/v1/schedule" else left.pop(0)
 
     ingress_changes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=bool(after))
     assert not left
@@ -224,8 +227,9 @@ def test_another_maintenance_page_is_awaited_until_nginx_serves_it():
     left = [node(**old), node({"text": "it does not apply its new routes"}), node(**new, routes=None), node(**new)]
     schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
 
-    def get(path, kind=None):
-        return schedule if path == "/v1/schedule" else msgspec.convert({"a": left.pop(0)}, kind)
+    @decoding
+    def get(path):
+        return schedule if path == "/v1/schedule" else {"a": left.pop(0)}
 
     ingress_changes.wait_for_maintenance(SimpleNamespace(get=get), "shop", [], is_on=True, page="new")
     assert not left
@@ -274,8 +278,9 @@ def test_a_revoked_port_is_awaited_until_nginx_has_closed_it():
     reports = [node(), node(refusal, routes=None), node(refusal)]
     schedule = {"data": {"network": {"ingress": msgspec.to_builtins(ROUTES)}}}
 
-    def get(path, kind=None):
-        return schedule if path == "/v1/schedule" else msgspec.convert({"a": reports.pop(0), "b": node()}, kind)
+    @decoding
+    def get(path):
+        return schedule if path == "/v1/schedule" else {"a": reports.pop(0), "b": node()}
 
     sandboxes = {"a": Allowances(ports=((80, 443),)), "b": Allowances(ports=((80, 8000),))}
     ingress_changes.wait_for_refusals(SimpleNamespace(get=get), "shop", sandboxes)
@@ -286,8 +291,9 @@ def test_down_waits_for_the_routes_of_a_stopped_project(monkeypatch):
     reports = [node(), node(routes=routes_digest([]))]
     fixed = {"/v1/schedule": {"data": {}}, "/v1/nodes": {}}
 
-    def get(path, kind=None):
-        return fixed[path] if path in fixed else msgspec.convert({"a": reports.pop(0)}, kind)
+    @decoding
+    def get(path):
+        return fixed[path] if path in fixed else {"a": reports.pop(0)}
 
     monkeypatch.setattr(down, "send_action", lambda *_, **__: None)
     monkeypatch.setattr(down, "warn_of_silent_nodes", lambda *_: None)

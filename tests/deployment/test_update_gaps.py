@@ -5,6 +5,7 @@ import pytest
 
 from manor.deployment.services import ClusterView
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle, simulate, site
 
 
@@ -13,7 +14,9 @@ def states_during_update(play):
     play.act(role="site", action="restart", daemons=["web"])
     reports = {host: {"report": {"id": host, "hostname": host, "at": 0, "instances": {}}} for host in play.machines}
     for _ in play.rounds(3):
-        service = ClusterView(play.schedule, msgspec.convert(reports, dict[str, NodeInfo])).services("site")["web"]
+        service = ClusterView(Schedule(play.schedule), msgspec.convert(reports, dict[str, NodeInfo])).services("site")[
+            "web"
+        ]
         if not service.instances:
             yield service.state
 

@@ -9,8 +9,9 @@ from manor.deployment.execute import verdicts
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.client import NoConnection
-from manor.model.responses import Problems
+from manor.model.responses import Problem, Problems
 from tests.client.clock import virtual_clock
+from tests.client.responses import decoding
 
 __all__ = ["virtual_clock"]
 
@@ -27,11 +28,12 @@ def report(virtual_clock):
     def run(*roles, wait=True, watch_s=None, problems=list):
         left, said = list(roles), []
 
-        def get(path, *_):
+        @decoding
+        def get(path):
             if path == "/v1/problems":
                 return Problems(at=0, problems=problems())
             if path != "/v1/roles":
-                return SimpleNamespace(leader="a") if path == "/v1/status" else []
+                return {"leader": {"hostname": "a"}} if path == "/v1/status" else []
             if (found := left.pop(0)) is None:
                 raise NoConnection("down")
             return {"shop": found}
@@ -78,14 +80,30 @@ def test_a_bad_end_fails(report, last, message):
 def test_a_first_release_is_observed_and_fails_on_a_late_crash_loop(report):
     first = [{"version": "v2", "rollback_to": None}] * 12
     assert "has no crash loop" in report(*first, watch_s={"shop": 5})[-1]
-    loop = SimpleNamespace(role="shop", kind="crash_loop", subject="worker", message="worker keeps crashing")
+    loop = Problem(
+        severity="critical",
+        since=0,
+        remedy="",
+        role="shop",
+        kind="crash_loop",
+        subject="worker",
+        message="worker keeps crashing",
+    )
     looks = iter([[]] * 5 + [[loop]])
     with pytest.raises(DeployFailed, match="v2 is failing: worker keeps crashing"):
         report(*first, watch_s={"shop": 300}, problems=lambda: next(looks))
 
 
 def test_failing_requests_are_no_success_although_the_old_release_had_no_traffic(report):
-    failing = SimpleNamespace(role="shop", kind="requests_failing", subject="web", message="web fails 600 of 600")
+    failing = Problem(
+        severity="critical",
+        since=0,
+        remedy="",
+        role="shop",
+        kind="requests_failing",
+        subject="web",
+        message="web fails 600 of 600",
+    )
     with pytest.raises(DeployFailed, match="web fails 600 of 600"):
         report(role("inconclusive"), problems=lambda: [failing])
 

@@ -11,6 +11,7 @@ from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
 from manor.config.errors import ManorError
 from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations.access import VolumeAccess
@@ -49,7 +50,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "remote", lambda _, host: host)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: None)
     monkeypatch.setattr(
-        VolumeAccess, "schedule", lambda _: {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}}
+        VolumeAccess, "schedule", lambda _: Schedule({"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}})
     )
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: Inventory(volumes, {"node1"}))
     monkeypatch.setattr(BackupNodes, "call", respond)

@@ -20,6 +20,7 @@ from manor.model.backup_status import (
     report_backups,
 )
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.data_loss import describe_loss
 from manor.model.views.volumes import take_inventory
 from manor.verwalter.health import backup_ages as metric
@@ -60,7 +61,7 @@ def test_the_report_changes_only_when_the_backup_falls_behind():
 
 def test_the_spans_are_listed_without_their_node():
     schedule = {"state": {"_cluster": {"volumes": {KEY: msgspec.to_builtins(pin_with(STREAM))}}}}
-    volume = take_inventory(schedule, {}).volumes[KEY]
+    volume = take_inventory(Schedule(schedule), {}).volumes[KEY]
     assert (volume.spans, volume.lost) == ([GROWING], True)
 
 
@@ -125,9 +126,9 @@ def test_status_names_a_volume_with_an_obstacle_but_not_its_files():
 )
 def test_the_age_rises_while_the_status_stands_still(backups, pinned, minutes):
     schedule = {"state": {"_cluster": {"volumes": {KEY: {"off_site": pinned}}}}}
-    assert backup_ages(backups, schedule, NOW) == {KEY: 60 * minutes}
-    assert backup_ages(backups, schedule, NOW + 7000) == {KEY: 60 * minutes + 7}
-    assert backup_ages(replace(backups, due={}), schedule, NOW) == {}
+    assert backup_ages(backups, Schedule(schedule), NOW) == {KEY: 60 * minutes}
+    assert backup_ages(backups, Schedule(schedule), NOW + 7000) == {KEY: 60 * minutes + 7}
+    assert backup_ages(replace(backups, due={}), Schedule(schedule), NOW) == {}
 
 
 def test_the_age_is_published_until_the_volume_leaves(monkeypatch):
@@ -168,6 +169,8 @@ def test_a_directory_on_the_nodes_disk_is_not_called_off_site(is_local, place):
     report = report_backups(backups_with(STREAM, replace(REPOSITORY, is_local=is_local)), [KEY], NOW)
     pin = pin_with(STREAM, off_site=OffSiteBackup(ts=1), is_repository_local=report.is_repository_local)
     schedule = {"state": {"_cluster": {"volumes": {KEY: msgspec.to_builtins(pin)}}}}
-    continuous, scheduled = volumes._last_backups(take_inventory(schedule, {"a": NodeInfo()}).volumes[KEY]).split("; ")
+    continuous, scheduled = volumes._last_backups(
+        take_inventory(Schedule(schedule), {"a": NodeInfo()}).volumes[KEY]
+    ).split("; ")
     assert continuous == f"continuous, {place}" and scheduled.endswith(f", {place}")
     assert pin.has_off_site_backup != is_local

@@ -7,6 +7,7 @@ from manor.client.conditions.services import is_stuck
 from manor.model.health.instance_history import mark_crash_loops
 from manor.model.reports import Instance
 from manor.model.responses import Cutover, NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
 from manor.model.views.services import ClusterServices
 
@@ -28,7 +29,7 @@ def view(web=READY, other=None, request_ports=()):
         "network": {"generation": 7, "services": {"shop/web": service}},
     }
     nodes = {"a": node({"shop/web-b.0": web}), "b": other or node({})}
-    return ClusterServices(schedule, msgspec.convert(nodes, dict[str, NodeInfo]))
+    return ClusterServices(Schedule(schedule), msgspec.convert(nodes, dict[str, NodeInfo]))
 
 
 @pytest.mark.parametrize(
@@ -106,8 +107,8 @@ def test_an_old_worker_counts_until_it_has_exited(listens, after, is_worker):
     schedule = {
         "roles": {"shop": {"info": {"project": {"name": "shop", "kind": "compose"}}}},
         "network": {"generation": 7, "services": {"shop/web": {"listens": listens}}},
-        "state": {"shop": {"slots": {"a": {"declaration": {"daemons": {"proxy": {"after": after}}}}}}},
+        "state": {"shop": {"slots": {"a": {"version": "v1", "declaration": {"daemons": {"proxy": {"after": after}}}}}}},
     }
     nodes = {"a": node({"shop/web-a.0": {"state": "stopping", "since": 1, "drained": True}})}
-    cutovers = find_cutovers(schedule, msgspec.convert(nodes, dict[str, NodeInfo]), set())
+    cutovers = find_cutovers(Schedule(schedule), msgspec.convert(nodes, dict[str, NodeInfo]), set())
     assert cutovers == ({"shop": Cutover(workers=["web"])} if is_worker else {})

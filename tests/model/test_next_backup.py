@@ -5,6 +5,7 @@ import pytest
 
 from manor.model.backup_status import NodeBackups, report_backups
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import take_inventory
 
 KEY = "shop/data"
@@ -29,4 +30,4 @@ def test_the_next_off_site_backup(backups, state, pin, expected):
     report = {"id": "a", "hostname": "a", "at": 0, "backups": backups}
     nodes = {"a": msgspec.convert({"state": state, "report": report}, NodeInfo)}
     schedule = {"state": {"_cluster": {"volumes": {KEY: {"host": "a", "ts": 1, "exists": True, **pin}}}}}
-    assert take_inventory(schedule, nodes).volumes[KEY].next_off_site == expected
+    assert take_inventory(Schedule(schedule), nodes).volumes[KEY].next_off_site == expected

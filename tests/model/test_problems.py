@@ -13,6 +13,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import Usage
 from manor.model.health.volume_checks import find_written_copies
 from manor.model.responses import CertificateInfo, Kind, Status
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.ctl import command as ctl
 
@@ -41,7 +42,7 @@ class World:
     def look(self, after_s=0):
         self.now += 1000 * after_s
         placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
-        schedule = {"roles": {"site": self.site}, "nodes": placed, "state": self.state}
+        schedule = Schedule({"roles": {"site": self.site}, "nodes": placed, "state": self.state})
         schedule["network"] = {"ingress": self.routes}
         nodes = describe_nodes(self.nodes, schedule, ["sandboxes"])  # as the monitor does
         instances = list_instances(schedule, nodes)
@@ -393,7 +394,7 @@ def test_a_scheduled_job_is_failed_until_a_later_run_succeeds():
 def test_a_rollback_is_reported_until_a_later_update_however_versions_sort():
     world = World()
     world.site.update(versions=["f00d", "beef"], version="f00d", failed_versions={"beef": {"reason": "4 failures"}})
-    world.state["site"] = {"version_ts": OLD, "failed": {"beef": {"ts": NOW - MINUTE}}}
+    world.state["site"] = {"version_ts": OLD, "failed": {"beef": {"ts": NOW - MINUTE, "reason": ""}}}
     world.look()
     assert [(one.kind, one.subject, one.since) for one in world.problems] == [
         ("update_rolled_back", "beef", NOW - MINUTE)
@@ -416,7 +417,11 @@ def test_a_dismissal_ends_a_rollback_and_its_failed_migration_but_not_the_next()
     world = World()
     world.site.update(failed_versions={"v3": {"reason": "clean.up failed"}})
     world.run_job("n1", NOW - MINUTE, 1)
-    world.state["site"] = {"version_ts": OLD, "failed": {"v3": {"ts": NOW - MINUTE}}, "dismissed_ts": NOW - 2 * MINUTE}
+    world.state["site"] = {
+        "version_ts": OLD,
+        "failed": {"v3": {"ts": NOW - MINUTE, "reason": ""}},
+        "dismissed_ts": NOW - 2 * MINUTE,
+    }
     assert world.look() == ["update_rolled_back", "job_failed"]
     world.state["site"]["dismissed_ts"] = NOW
     assert world.look() == []
@@ -424,7 +429,7 @@ def test_a_dismissal_ends_a_rollback_and_its_failed_migration_but_not_the_next()
 
 def test_a_failed_job_is_no_problem_once_it_is_removed():
     world = World()
-    world.state["site"] = {"slots": {}}
+    world.state["site"] = {"version": "v1", "version_ts": 1, "slots": {}}
     world.site["jobs"] = {"clean.up": {"schedule": None}}
     world.run_job("n1", NOW, 1)
     assert world.look() == ["job_failed"]
@@ -437,6 +442,7 @@ def test_the_advice_for_failing_requests_names_the_changed_service_and_knows_of_
     world.site["info"] = {"project": {"name": "site", "kind": "compose"}}
     world.serve(error=100)
     world.judge()
+    world.state["site"]["watch"] |= {"baseline": {"since_ts": 0, "until_ts": 0}, "fallback": {"version": "v1"}}
     world.state["site"]["watch"]["changed_behind"] = {"web": ["api"]}
 
     def problem():

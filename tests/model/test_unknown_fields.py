@@ -4,7 +4,7 @@ import msgspec
 
 from manor.model import schedule
 from manor.model.responses import NodeInfo, RoleInfo
-from manor.model.schedule_parts import RolePart, network_part, role_part, role_parts, sandbox_of
+from manor.model.schedule_parts import RolePart, Schedule
 from manor.model.views.services import ClusterServices
 
 LATER = {"later": {"list": [1, 2.5, None]}}
@@ -24,8 +24,8 @@ def envelope(data):
 def test_a_schedule_keeps_them_when_it_is_read_stored_and_passed_on():
     text = schedule.encode(envelope(DATA))
     received = schedule.decode(text, source="a", bytes_max=10_000)
-    assert role_parts(received.data)["shop"].jobs["mail"].schedule == "@daily"
-    assert network_part(received.data).services["shop/web"].backends["a"].ready == 1
+    assert Schedule(received.data).roles["shop"].jobs["mail"].schedule == "@daily"
+    assert Schedule(received.data).network.services["shop/web"].backends["a"].ready == 1
     assert schedule.encode(received) == text
 
     base = envelope({"roles": {"shop": {"version": "v0"}}})
@@ -37,13 +37,13 @@ def test_responses_with_them_are_understood():
     instances = {"own/web-a.0": {"state": "ready", "since": 1, **LATER}}
     report = {"id": "a", "hostname": "a", "at": 1, "instances": instances, **LATER}
     nodes = msgspec.convert({"a": {"report": report, **LATER}}, dict[str, NodeInfo])
-    assert ClusterServices(DATA, nodes).services("shop")["web"].state == "running"
+    assert ClusterServices(Schedule(DATA), nodes).services("shop")["web"].state == "running"
     assert msgspec.convert({"update": {"to": "v2", **LATER}, **LATER}, RoleInfo).update.to == "v2"
 
 
 def test_a_value_of_another_type_counts_as_absent():
     data = {"roles": {"shop": {"version": "v1", "sandbox": 7, "per_node": {"web": 1}}, "odd": []}, "network": "none"}
-    assert role_parts(data) == {"shop": RolePart(version="v1"), "odd": RolePart()}
-    assert role_part(data, "missing") == RolePart()
-    assert (sandbox_of(data, "shop"), sandbox_of(DATA, "shop")) == ("shop", "own")
-    assert network_part(data).generation is None
+    assert Schedule(data).roles == {"shop": RolePart(version="v1"), "odd": RolePart()}
+    assert Schedule(data).role("missing") == RolePart()
+    assert (Schedule(data).sandbox_of("shop"), Schedule(DATA).sandbox_of("shop")) == ("shop", "own")
+    assert Schedule(data).network.generation is None

@@ -21,6 +21,7 @@ from manor.provision.setup import _Setup
 from manor.trust.keys import generate_key
 from manor.trust.tokens import make_token
 from manor.volume_operations.evidence import _PROBE
+from tests.client.responses import decoding_method
 from tests.provision.simulated_nodes import Computer, Machines
 
 
@@ -32,7 +33,7 @@ def two_nodes(monkeypatch):
         "/v1/nodes": {"a": {"address": "192.0.2.1"}, "b": {"address": "192.0.2.2"}},
         "/v1/schedule": {},
     }
-    monkeypatch.setattr(Client, "get", lambda _, path: responses[path])
+    monkeypatch.setattr(Client, "get", decoding_method(lambda _, path: responses[path]))
 
 
 def test_a_removal_that_no_node_could_record_is_refused_before_it_begins(tmp_path, monkeypatch):

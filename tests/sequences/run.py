@@ -11,8 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 from manor.config.errors import ManorError
 from manor.demo.wait import WaitTimeout, wait_until
+from manor.model.schedule_parts import Schedule
 from manor.provision.forgetting import read_view
-from manor.volumes.operation import read_operations, running_on
+from manor.volumes.operation import running_on
 from tests.sequences import bystander, invariants, servers
 from tests.sequences.model import ROLES, Invariant, Model, Step, Violation, is_in_memory, project_name
 
@@ -188,7 +189,7 @@ class Run:
     def _has_leftovers(self):
         try:
             pins, roles = read_view(self.observe()).pins, self.observe().get("/v1/roles")
-            operations = read_operations(self.observe().get("/v1/schedule")["data"])
+            operations = Schedule(self.observe().get("/v1/schedule")["data"]).operations
         except ManorError:  # the command has stopped this node
             return False
         is_busy = running_on(pins, operations) or any(pin.lock for pin in pins.values())

@@ -19,6 +19,7 @@ from manor.config.errors import ManorError
 from manor.http.client import NoConnection
 from manor.http.errors import HttpProblem
 from manor.model.responses import Leader, Status
+from manor.model.schedule_parts import Schedule
 from manor.transfer import channel, worker
 from manor.transfer.order import Content, Order
 from manor.transfer.worker import Journal, Worker
@@ -28,11 +29,11 @@ from manor.volumes.disk import sealed_copy
 from manor.volumes.disk import volume as disk
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
-from manor.volumes.operation import Milestone, Operation, OperationView, Phase, Step, read_operations
-from manor.volumes.pin import read_pins
+from manor.volumes.operation import Milestone, Operation, OperationView, Phase, Step
 from manor.volumes.policy.unsaved import must_save
 from manor.volumes.presence import Label, read_label
 from tests.backup.places import node_at
+from tests.client.responses import decoding
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
 from tests.volume_operations.test_volumes import add_odd_files, assert_odd_files
 
@@ -96,7 +97,7 @@ class Cluster:
         self.workers[host] = Worker(journal, own / "journal", own / f"{ID}.sock", node_at(own, host), agents)
 
     def submit(self, target, source="", contents=None):
-        pins = read_pins(self.play.schedule)
+        pins = Schedule(self.play.schedule).pins
         steps = [Step(volume=key, source=source, target=target, generation=pin.generation) for key, pin in pins.items()]
         operation = Operation(reason="a test", steps=steps)
         for host in operation.nodes if source or contents else ():
@@ -117,7 +118,7 @@ class Cluster:
 
     @property
     def operation(self):
-        return read_operations(self.play.schedule)[ID]
+        return Schedule(self.play.schedule).operations[ID]
 
     def run(self, until=None):
         deadline = time.monotonic() + 240
@@ -154,14 +155,14 @@ def test_a_move_keeps_every_write_and_deletes_its_source(make_cluster):
     cluster = make_cluster("data")
     add_odd_files(cluster.path("n1"))
     (cluster.path("n1") / "large").write_bytes(large := random.Random(1).randbytes(8 << 20))
-    before = read_pins(cluster.play.schedule)["site/data"]
+    before = Schedule(cluster.play.schedule).pins["site/data"]
     cluster.submit("n2", source="n1")
     assert "is busy with a test" in cluster.act("lock_volume", volume="site/data")["error"]
     cluster.run()
     cluster.assert_serves_all_rows_on("n2")
     assert_odd_files(cluster.path("n2"))
     assert (cluster.path("n2") / "large").read_bytes() == large and not cluster.path("n1").exists()
-    assert read_label(cluster.path("n2")).generation == read_pins(cluster.play.schedule)["site/data"].ts > before.ts
+    assert read_label(cluster.path("n2")).generation == Schedule(cluster.play.schedule).pins["site/data"].ts > before.ts
 
 
 @pytest.mark.slow
@@ -176,7 +177,7 @@ def test_a_target_that_loses_power_after_the_decision_swaps_at_boot_and_the_sour
     cluster.play.machines["n2"].off_since = None
     after(cluster.play, 3)
     assert not running(cluster.play) and cluster.path("n1").exists() and not cluster.operation.swapped
-    assert read_pins(cluster.play.schedule)["site/data"].move_source == "n1"
+    assert Schedule(cluster.play.schedule).pins["site/data"].move_source == "n1"
     cluster.start_worker(msgspec.json.decode((cluster.directory / "n2/journal").read_bytes(), type=Journal))
     cluster.run()
     cluster.assert_serves_all_rows_on("n2")
@@ -256,7 +257,7 @@ def test_a_restore_does_not_ask_a_server_to_be_spared(make_cluster):
     cluster = make_cluster("data")
     cluster.submit("n1", contents=cluster.archives())
     cluster.run(until=lambda: cluster.operation.phase == Phase.STOPPING)
-    assert not must_save(read_pins(cluster.play.schedule)["site/data"], "n1")
+    assert not must_save(Schedule(cluster.play.schedule).pins["site/data"], "n1")
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True])
@@ -270,7 +271,7 @@ def test_a_move_names_the_copy_that_its_source_has_not_deleted(make_cluster, is_
         after(cluster.play, 2)
     cluster.run()
     agent = SimpleNamespace(
-        get=lambda path, *_: {"/v1/schedule": {"data": cluster.play.schedule}, "/v1/status": LED}.get(path, {})
+        get=decoding(lambda path: {"/v1/schedule": {"data": cluster.play.schedule}, "/v1/status": LED}.get(path, {}))
     )
     said = []
     Operations(agent, None, said.append).follow(ID)

@@ -2,6 +2,7 @@
 
 import msgspec
 
+from manor.model.schedule_parts import Schedule
 from manor.model.views.changes import list_changes
 from manor.model.views.listings import describe_roles
 from manor.model.views.releases import list_releases
@@ -38,7 +39,7 @@ def test_two_weeks_of_releases(tmp_path):
     assert restarted.digest() == present.digest()
 
     metadata = {f"v{number}": {"daemons": {"web": {"image": f"web.{number}"}}} for number in range(282)}
-    role = describe_roles({"roles": {"shop": {"version": "v281"}}}, {}, ())["shop"]
+    role = describe_roles(Schedule({"roles": {"shop": {"version": "v281"}}}), {}, ())["shop"]
     listed = list_releases(role, None, dict.fromkeys(metadata), restarted.events("shop"), metadata)
     v9, v10, v11 = listed[::-1][9:12]
     assert (v9.result, v10.result, v10.reason) == ("replaced", "failed", "it crashed")

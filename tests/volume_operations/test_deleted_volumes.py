@@ -16,6 +16,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations import load, restore
 from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin
+from tests.client.responses import decoding
 
 KEY = "shop/data"
 PIN = VolumePin(host="a", ts=1, exists=True)
@@ -25,7 +26,8 @@ def transfer_reading(*pins):
     """Each read of the pins gets the next of these, and then none."""
     reads = iter(pins)
 
-    def get(path, *_):
+    @decoding
+    def get(path):
         if path == "/v1/status":
             return Status(leader=Leader(hostname="a"))
         return {"data": {"state": {"_cluster": {"volumes": msgspec.to_builtins(next(reads, {}))}}}}

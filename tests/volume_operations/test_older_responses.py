@@ -11,9 +11,11 @@ from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.reports import NodeReport
+from manor.model.responses import NodeInfo
 from manor.verwalter.images import routes
 from manor.volume_operations import access
 from manor.volume_operations.remove import VolumeRemoval
+from tests.client.responses import decoding_method
 
 OLD = NodeReport(id="a", hostname="a", at=0)
 NEW = NodeReport(id="a", hostname="a", at=0, features=list(Feature))
@@ -28,12 +30,13 @@ class Agent:
     status: int
     answer_within_s: float = 1
 
-    def get(self, path, *_):
-        node, dead = SimpleNamespace(state="alive", report=self.report), SimpleNamespace(state="dead", report=OLD)
+    @decoding_method
+    def get(self, path):
+        node, dead = NodeInfo(state="alive", report=self.report), NodeInfo(state="dead", report=OLD)
         responses = {
             "/v1/nodes?brief=1": {"a": node, "b": dead},
             "/v1/roles": {"shop": {"nodes": ["a"]}},
-            "/v1/whoami": SimpleNamespace(name="ci", role="admin", acts_on=()),
+            "/v1/whoami": {"name": "ci", "role": "admin"},
         }
         return responses.get(path) or self.send()
 

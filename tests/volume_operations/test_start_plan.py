@@ -6,13 +6,15 @@ import msgspec
 import pytest
 
 from manor.cli.nodes import start, status
+from manor.client.snapshot import ScheduleResponse
 from manor.model.health.node_checks import _liveness
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Status
+from manor.model.schedule_parts import Schedule
 from manor.volume_operations.evidence import ClusterKnowledge, Contact, Evidence, _without_leader
 from manor.volume_operations.start_plan import plan_start
 from manor.volumes.inspection import InspectedInstance, Inspection
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 from manor.volumes.presence import Label
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to
 from tests.verwalter.scheduler.test_new_volumes import NODES, Cluster, service
@@ -29,7 +31,7 @@ class Booted(Cluster):
         self.deploy(db=service("rows"), web=service(instances=3), files=service())
         self.node = self.settle()["rows"]
         self.other = min(set(NODES) - {self.node})
-        pin = read_pins(self.play.schedule)[KEY]
+        pin = Schedule(self.play.schedule).pins[KEY]
         self.label = Label(id=pin.id, generation=pin.generation)
         self.play.machines[self.node].off_since = self.play.now
         self.play.machines[self.node].instances.clear()
@@ -51,13 +53,15 @@ class Booted(Cluster):
         ]
         inspection = Inspection(assigned={KEY: self.label}, instances=instances, is_older=is_older)
         schedule = self.play.schedule
-        knowledge = knowledge or ClusterKnowledge(leader=self.other, schedule=schedule, pins=read_pins(schedule))
+        knowledge = knowledge or ClusterKnowledge(
+            leader=self.other, schedule=Schedule(schedule), pins=Schedule(schedule).pins
+        )
         return plan_start(Evidence(node=self.node, contact=Contact.ROOT), inspection, knowledge)
 
     def is_offered(self):
         nodes = {self.node: msgspec.convert({"state": "unmanaged"}, NodeInfo)}
         snapshot = HealthSnapshot(
-            now=1, status=Status(), nodes=nodes, from_leader=True, schedule=self.play.schedule, roles={}
+            now=1, status=Status(), nodes=nodes, from_leader=True, schedule=Schedule(self.play.schedule), roles={}
         )
         (problem,) = _liveness(snapshot)
         return "start-services" in problem.remedy
@@ -83,7 +87,7 @@ def test_a_stale_copy_is_fenced_below_the_generation_in_which_it_could_return(bo
     booted.restore_elsewhere()
     plan = booted.plan()
     assert plan.starting == [WEB] and f"is on {booted.other} now" in reason(plan, DB)
-    assert booted.label.generation <= plan.fences[KEY] < read_pins(booted.play.schedule)[KEY].generation
+    assert booted.label.generation <= plan.fences[KEY] < Schedule(booted.play.schedule).pins[KEY].generation
     assert not booted.is_offered()
 
 
@@ -127,9 +131,9 @@ def test_without_a_leader_only_a_later_generation_on_another_node_counts(booted,
 
 @pytest.mark.parametrize(("own_epoch", "is_started"), [(1, False), (3, True), (None, True)])
 def test_without_a_leader_only_a_newer_schedule_stops_a_service(booted, own_epoch, is_started):
-    envelopes = {} if own_epoch is None else {booted.node: {"epoch": own_epoch, "data": booted.play.schedule}}
+    envelopes = {} if own_epoch is None else {booted.node: ScheduleResponse(booted.play.schedule, own_epoch)}
     booted.act(action="scale", daemon="db", count=0)
-    envelopes[booted.other] = {"epoch": 2, "data": booted.play.schedule}
+    envelopes[booted.other] = ScheduleResponse(booted.play.schedule, epoch=2)
     assert (DB in booted.plan(_without_leader(booted.node, envelopes, [])).starting) == is_started
 
 
@@ -143,7 +147,7 @@ def test_without_a_leader_status_withdraws_an_override_that_would_start_nothing(
     monkeypatch.setattr(start, "gather_evidence", lambda *_: evidence)
     monkeypatch.setattr(start, "ask_cluster", lambda *_: ClusterKnowledge(pins=pins))
     cluster = SimpleNamespace(file=SimpleNamespace(hosts=[SimpleNamespace(name=booted.node)]), remote=str)
-    snapshot = HealthSnapshot(now=1, status=Status(), nodes={}, from_leader=False, schedule={}, roles={})
+    snapshot = HealthSnapshot(now=1, status=Status(), nodes={}, from_leader=False, schedule=Schedule(), roles={})
     offer = ("manor", "node", "start-services")
     problem = snapshot.problem(Kind.AWAITING_SCHEDULE, "critical", "", remedy="", command=offer, nodes=[booted.node])
     assert status._without_refused_override(cluster, problem).command == command

@@ -21,6 +21,7 @@ from manor.volume_operations.save import SaveRequest, save_volume
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, Replication, Stage
+from tests.client.responses import decoding
 
 DATA = random.Random(1).randbytes(1 << 20)
 NODE = """import pathlib, sys
@@ -55,7 +56,7 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
             return Volume(volume).can_spool()
 
     report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
-    agent = SimpleNamespace(get=lambda *_: {"node1": NodeInfo(state="alive", report=report)})
+    agent = SimpleNamespace(get=decoding(lambda _: ({"node1": NodeInfo(state="alive", report=report)})))
     with target.open("wb") as output:
         LocalTransfer(None, agent, print).save("shop/data", "node1", output)
 
@@ -103,7 +104,7 @@ def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_pat
     monkeypatch.setattr("manor.volume_operations.node_streams._WATCH_EVERY_S", 0.01)
     pin = VolumePin(host="node1", ts=0, replication=Replication(image="image", size=1, stage=Stage.LIVE.value))
     schedule = {"data": {"state": {"_cluster": {"volumes": {"shop/data": msgspec.to_builtins(pin)}}}}}
-    agent = SimpleNamespace(get=lambda path, *_: schedule if path == "/v1/schedule" else {})
+    agent = SimpleNamespace(get=decoding(lambda path: schedule if path == "/v1/schedule" else {}))
     transfer = StalledTransfer(None, agent, print)
     assert transfer.pins()["shop/data"].is_movable
     with pytest.raises(ManorError, match=message), open(tmp_path / "saved", "wb") as output:

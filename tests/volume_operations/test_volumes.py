@@ -22,6 +22,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.demo.wait import wait_until
 from manor.model.responses import Leader, Status
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
 from manor.volume_operations import legacy, move
@@ -30,6 +31,7 @@ from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
 from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.disk.volume import Volume
+from tests.client.responses import decoding
 from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
 
@@ -378,8 +380,8 @@ def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, co
     pins = {KEY: {"host": "n1", "ts": 1}}
     role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": [command]}}}
     transfer = SimpleNamespace(
-        schedule=lambda: {"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}},
-        agent=SimpleNamespace(get=lambda _: {}),
+        schedule=lambda: Schedule({"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}}),
+        agent=SimpleNamespace(get=decoding(lambda _: ({}))),
         remote=lambda _: SimpleNamespace(command=lambda _: [command]),
         watch=lambda *_: None,
     )

@@ -4,16 +4,17 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.model.schedule_parts import Schedule
 from manor.model.views import volumes
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import Replication, Stage, StorageReport
 
 
 @pytest.mark.parametrize("stage", Stage)
-def test_they_are_stale_only_while_no_conversion_may_need_them(monkeypatch, stage):
+def test_they_are_stale_only_while_no_conversion_may_need_them(stage):
     pin = VolumePin(host="a", ts=0, replication=Replication(image="image", size=1, stage=stage))
-    monkeypatch.setattr(volumes, "read_pins", lambda schedule: {"shop/data": pin})
+    schedule = Schedule({"state": {"_cluster": {"volumes": {"shop/data": pin}}}})
     report = SimpleNamespace(sandboxes={}, backups=None, storage=StorageReport(on_disk=["shop/data", "shop/deleted"]))
     nodes = dict.fromkeys("ab", SimpleNamespace(state="alive", report=report))
-    (volume,) = volumes.take_inventory({}, nodes).volumes.values()
+    (volume,) = volumes.take_inventory(Schedule(schedule), nodes).volumes.values()
     assert volume.copies == (["a", "b"] if stage == Stage.LIVE else [])

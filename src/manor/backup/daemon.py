@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from manor.backup import deferred, drill, due, sets
 from manor.backup.continuous import maintenance, service
@@ -24,16 +24,17 @@ from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
-from manor.volumes.pin import State, VolumePin, read_pins
+from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 2.0
 _HOUR_MS: Final = 3_600_000
 
 
-def _own_pins(node: Node, schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
+def _own_pins(node: Node, schedule: Schedule) -> dict[str, VolumePin]:
     """Return this node's pins, without those that are locked for a move or a restore."""
-    pins = read_pins(schedule)
+    pins = schedule.pins
     return {key: pin for key, pin in pins.items() if pin.host == node.name and pin.lock is None}
 
 
@@ -77,7 +78,7 @@ def _gather_facts(node: Node) -> due.Facts:
         schedule=node.config().schedule,
         now=now_ms(),
         statuses=statuses,
-        pins=read_pins(schedule),
+        pins=schedule.pins,
         databases=sets.database_volumes(schedule) | {key for key, status in statuses.items() if status.has_database},
     )
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -21,12 +21,13 @@ from manor.kernel.locks import named_lock
 from manor.kernel.mounts import read_mounts
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
 from manor.model.backup_status import NodeBackups, RepositoryInUse, VolumeBackupStatus
+from manor.model.schedule_parts import Schedule
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.node_name import node_name
 from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
 from manor.volumes.disk.volume import Volume
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
 _STORAGE: Final = Path("/var/lib/verwalter")
@@ -76,14 +77,14 @@ class Node:
         mount = max(reversed(above), key=lambda mount: len(mount.target), default=None)
         return mount is None or not mount.fstype.startswith(_NETWORK_FILE_SYSTEMS)
 
-    def schedule(self) -> dict[str, Any]:
+    def schedule(self) -> Schedule:
         try:
-            return dict(msgspec.json.decode(self.schedule_file.read_bytes())["data"])
+            return Schedule(msgspec.json.decode(self.schedule_file.read_bytes())["data"])
         except (FileNotFoundError, KeyError, msgspec.MsgspecError):
-            return {}
+            return Schedule()
 
     def pin(self, key: str) -> VolumePin | None:
-        return read_pins(self.schedule()).get(key)
+        return self.schedule().pins.get(key)
 
     def volume(self, key: str) -> Volume:
         return find_volume(self.master, key)

@@ -9,15 +9,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
-
-import msgspec
+from typing import Final
 
 from manor.backup.history import format_time
 from manor.backup.model import BackupSnapshot, excluded_volumes
-from manor.model.schedule import found_at
-from manor.model.schedule_parts import role_parts
-from manor.volumes.pin import read_pins
+from manor.model.schedule_parts import Schedule
 
 FILES: Final = "live"  # the method of a volume without a database
 
@@ -26,12 +22,12 @@ def scheduled_set(due_at: int) -> str:
     return hashlib.blake2b(str(due_at).encode(), digest_size=4).hexdigest()
 
 
-def database_volumes(schedule: Mapping[str, Any]) -> set[str]:
+def database_volumes(schedule: Schedule) -> set[str]:
     """Return the backed-up volumes on which a node has seen a server run, or whose last backup has found a database."""
-    pins = read_pins(schedule)
+    pins = schedule.pins
     found = {key for key, pin in pins.items() if pin.off_site is not None and pin.off_site.has_database}
-    for name, role in role_parts(schedule).items():
-        volumes = msgspec.convert(found_at(schedule, "state", name, "databases") or {}, dict[str, str])
+    for name, role in schedule.roles.items():
+        volumes = schedule.partial_state_of(name).databases
         found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())
     return {key for key in found - excluded_volumes(schedule) if key in pins and pins[key].exists}
 

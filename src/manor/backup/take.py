@@ -27,6 +27,7 @@ from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import release_of_data
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import read_pins
@@ -105,7 +106,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         generation=0 if pin is None else pin.generation,
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
-        release=release_of_data(target.schedule, key),
+        release=release_of_data(Schedule(target.schedule), key),
         logins=deployed.digest,
         login=deployed.postgres_user,
     )

@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,7 @@ from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
 from manor.deployment.manifest import FILE as FILE
 from manor.deployment.manifest import ProjectRole as ProjectRole
-from manor.model.schedule import entries
+from manor.model.schedule_parts import Schedule
 
 if TYPE_CHECKING:
     from manor.compose.local.background import BackgroundRun
@@ -233,7 +233,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         project = resolved[0][0] if resolved else self.name
         return project, [service for _, service in resolved]
 
-    def service(self, text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
+    def service(self, text: str, schedule: Schedule | None = None) -> tuple[str, str]:
         """Resolve `[PROJECT/]SERVICE` to project and service.
 
         With a schedule, the service must be in it, and outside a project a bare name only has to be unique.
@@ -246,7 +246,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             if len(roles) != 1:
                 raise NoProject(f"cannot tell which project `{text}` belongs to; add -p PROJECT")
             return roles[0], service
-        known = sorted({(owner, str(entry.get("daemon") or name)) for owner, _, name, entry in entries(schedule)})
+        known = sorted({(placement.role, placement.daemon) for placement in schedule.placements})
         matches = [(owner, name) for owner, name in known if name == service and (not roles or owner in roles)]
         if len(matches) != 1:
             names = ", ".join(map("/".join, matches or known)) or "none"
@@ -263,7 +263,7 @@ def local_services() -> tuple[str, list[str]] | None:
     return ProjectSelection().local_services()
 
 
-def resolve_service(text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
+def resolve_service(text: str, schedule: Schedule | None = None) -> tuple[str, str]:
     """Resolve `[PROJECT/]SERVICE` as `ProjectSelection.service` does. Kept for existing callers."""
     return ProjectSelection().service(text, schedule)
 

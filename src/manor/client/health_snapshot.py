@@ -6,12 +6,13 @@ import time
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
+from manor.client.snapshot import ScheduleResponse
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health.instance_history import observe
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import QUERIES, Usage
 from manor.model.responses import NodeInfo, Status
-from manor.model.schedule import Envelope
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles, list_instances
 
 
@@ -36,20 +37,20 @@ def fetch_snapshot(agent: Client) -> HealthSnapshot:
     responder = next((node for node in nodes.values() if node.is_self), NodeInfo())
     now = responder.report.at if responder.report is not None else int(time.time() * 1000)  # the cluster's clock
     try:
-        envelope: Envelope = agent.get("/v1/schedule", Envelope)
-        schedule, scheduled_at = envelope.data, envelope.timestamp
+        response = agent.get("/v1/schedule", ScheduleResponse)
+        schedule, scheduled_at = response.schedule, response.timestamp
     except Refused as error:
         if error.status != 404:
             raise
         schedule, scheduled_at = None, now
-    instances = list_instances(schedule or {}, nodes)
+    instances = list_instances(schedule or Schedule(), nodes)
     return HealthSnapshot(
         now=now,
         status=status,
         nodes=nodes,
         from_leader=status.leader is not None and responder.id == status.leader.id,
         schedule=schedule,
-        roles=describe_roles(schedule or {}, nodes, instances),
+        roles=describe_roles(schedule or Schedule(), nodes, instances),
         instances=instances,
         history=observe({}, instances, now, scheduled_at),
         usage=fetch_usage(agent, QUERIES, now),

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 from types import SimpleNamespace
-from typing import Any, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 from urllib.parse import quote
 
 import msgspec
@@ -21,11 +21,31 @@ from manor.model.rules.majority import describe_lost_majority
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import ClusterServices
 
+if TYPE_CHECKING:
+    from manor.client.connection import Connection
+
 T = TypeVar("T")
 
 
 class NoLeader(Unknown):
     """The node that responds has no leader, so what it knows may be out of date."""
+
+
+class ScheduleResponse(msgspec.Struct, frozen=True, dict=True):
+    """What commands read of `/v1/schedule`."""
+
+    data: dict[str, Any] = {}
+    epoch: int = 0
+    timestamp: int = 0
+
+    @cached_property
+    def schedule(self) -> Schedule:
+        return Schedule(self.data)
+
+
+def fetch_schedule(agent: Client | Connection) -> Schedule:
+    """Return the node's schedule. Raises ClientError, with status 404 if it has none yet."""
+    return agent.get("/v1/schedule", ScheduleResponse).schedule
 
 
 def schedule_of(envelope: Mapping[str, Any]) -> Schedule:
@@ -68,7 +88,7 @@ class ClusterSnapshot:
     def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
         if (path, into) not in self._responses:
-            self._responses[path, into] = self._agent.get(path) if into is Any else self._agent.get(path, into)
+            self._responses[path, into] = self._agent.get(path, into)
         return self._responses[path, into]
 
     def get_from(self, node: str, path: str, into: type[T]) -> T:
@@ -82,13 +102,13 @@ class ClusterSnapshot:
     def view(self) -> ClusterView:
         return ClusterView(self.schedule, self.nodes)
 
-    @cached_property
+    @property
     def schedule(self) -> Schedule:
-        return schedule_of(self._get_scheduled("/v1/schedule"))
+        return self._get_scheduled("/v1/schedule", ScheduleResponse).schedule
 
-    @cached_property
+    @property
     def roles(self) -> dict[str, RoleInfo]:
-        return msgspec.convert(self._get_scheduled("/v1/roles"), dict[str, RoleInfo])
+        return self._get_scheduled("/v1/roles", dict[str, RoleInfo])
 
     @property
     def nodes(self) -> dict[str, NodeInfo]:
@@ -101,8 +121,7 @@ class ClusterSnapshot:
 
     @property
     def instances(self) -> list[InstanceInfo]:
-        instances: list[InstanceInfo] = self.get("/v1/instances", list[InstanceInfo])
-        return instances
+        return self.get("/v1/instances", list[InstanceInfo])
 
     @cached_property
     def problems(self) -> list[Problem]:
@@ -114,8 +133,7 @@ class ClusterSnapshot:
 
     @property
     def status(self) -> Status:
-        status: Status = self.get("/v1/status", Status)
-        return status
+        return self.get("/v1/status", Status)
 
     def require_leader(self, consequence: str = "") -> None:
         """Raise NoLeader unless the node that responds has one. It sends no request if another part shows that."""
@@ -132,13 +150,13 @@ class ClusterSnapshot:
         return NoLeader(what, text=f"{consequence}: {cause}" if consequence else cause)
 
     def _get_nodes(self, path: str) -> dict[str, NodeInfo]:
-        nodes: dict[str, NodeInfo] = self.get(path, dict[str, NodeInfo])
+        nodes = self.get(path, dict[str, NodeInfo])
         self._is_led |= all(node.state == "alive" and node.report for node in nodes.values())  # only a leader has all
         return nodes
 
-    def _get_scheduled(self, path: str) -> Any:
+    def _get_scheduled(self, path: str, into: type[T]) -> T:
         try:
-            return self.get(path)
+            return self.get(path, into)
         except Refused as error:
             if error.status == 404:  # a node that has just joined, or lost its data
                 raise Unknown("the first schedule", text=str(error)) from error

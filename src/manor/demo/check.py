@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from manor.client.problems import fetch_problems
+from manor.client.snapshot import fetch_schedule
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
-from manor.deployment.services import role_state, schedule_of
 from manor.model.responses import Kind
 from manor.provision.packages import find_packages
 
@@ -231,8 +231,8 @@ class Check:
             self.figures.seconds("load step until more workers are ready", time.monotonic() - began, 8)
 
     def _autoscaled_count(self) -> int:
-        response = self.book.verwalter(self.book.living()[0]).get("/v1/schedule")
-        state = role_state(schedule_of(response), "site")
+        schedule = fetch_schedule(self.book.verwalter(self.book.living()[0]))
+        state = schedule.state_of("site")
         return state.scaling["web"].count if state else 0
 
     def upgrade_the_package(self) -> None:

@@ -9,15 +9,16 @@ from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.deployment.known_databases import follow_data
 from manor.deployment.queries import fetch_release_file
-from manor.deployment.services import ClusterView, role_state, schedule_of
+from manor.deployment.services import ClusterView
 from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.model.role_state import Slot
-from manor.model.schedule_parts import Schedule, role_parts, sandbox_of
-from manor.volumes.pin import VolumePin, read_pins
+from manor.model.schedule_parts import Schedule
+from manor.volumes.pin import VolumePin
 from manor.volumes.stores import Store
 
 if TYPE_CHECKING:
@@ -51,9 +52,9 @@ def read_state(
     view: ClusterView, project: str, version: str | None = None, release: ReleaseSpec | None = None
 ) -> ProjectState:
     """Return a project's state. A change of release needs the present `version` and its content."""
-    role = role_parts(view.schedule).get(project)
-    sandbox = sandbox_of(view.schedule, project)
-    scheduled = role_state(view.schedule, project)
+    role = view.schedule.roles.get(project)
+    sandbox = view.schedule.sandbox_of(project)
+    scheduled = view.schedule.state_of(project)
     services = view.services(project) if project in view.projects else {}
     return ProjectState(
         name=project,
@@ -69,7 +70,7 @@ def read_state(
         without_data=tuple(scheduled.without_data) if scheduled else (),
         stores=scheduled.used_stores() if scheduled else {},
         volumes=_existing_volumes(view, sandbox),
-        pins=read_pins(view.schedule),
+        pins=view.schedule.pins,
         nodes=view.nodes,
     )
 
@@ -77,7 +78,7 @@ def read_state(
 def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: ReleaseSpec) -> ProjectState:
     """Return the state to compare the release `wanted` with."""
     try:
-        schedule = schedule_of(reads.get("/v1/schedule"))
+        schedule = fetch_schedule(reads)
     except Refused as error:
         if error.status != 404 or role != RoleInfo():  # a new cluster has no schedule yet
             raise
@@ -105,15 +106,15 @@ def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapp
         return {}
 
 
-def _last_version(schedule: Mapping[str, Any], project: str, role: RoleInfo) -> str | None:
+def _last_version(schedule: Schedule, project: str, role: RoleInfo) -> str | None:
     """Return the version that a removed project ran last. After a rollback, that is not its newest."""
-    scheduled = role_state(schedule, project)
+    scheduled = schedule.state_of(project)
     return role.newest_version if scheduled is None else scheduled.version
 
 
 def _existing_volumes(view: ClusterView, sandbox: str) -> frozenset[str]:
     prefix = f"{sandbox}/"
-    pins = read_pins(view.schedule)
+    pins = view.schedule.pins
     names = {key.removeprefix(prefix) for key, pin in pins.items() if key.startswith(prefix) and pin.has_existed}
     for node in view.nodes.values():
         if node.report is not None and sandbox in node.report.sandboxes:

@@ -132,6 +132,11 @@ class Schedule(dict[str, Any]):
         super().__init__(document)
         self._states: dict[str, RoleState | None] = {}
 
+    @property
+    def document(self) -> Mapping[str, Any]:
+        """The JSON, for code that passes a part on with its unknown fields."""
+        return self
+
     def _table(self, *path: str) -> Mapping[str, Any]:
         part = found_at(self, *path)
         return part if isinstance(part, Mapping) else {}
@@ -185,6 +190,11 @@ class Schedule(dict[str, Any]):
             for role in self._table("nodes", host, "roles"):
                 hosts[role].append(host)
         return dict(hosts)
+
+    def version_on(self, host: str, role: str, process: str) -> str | None:
+        """Return the version of one lithos entry, if it names one."""
+        version = found_at(self, "nodes", host, "roles", role, "daemons", process, "version")
+        return None if version is None else str(version)
 
     def commands_on(self, host: str, role: str) -> list[str]:
         return list(self._table("nodes", host, "roles", role, "commands"))
@@ -256,6 +266,11 @@ class Schedule(dict[str, Any]):
     def routes(self) -> Sequence[Route]:
         """The granted routes."""
         return scheduled_routes(self)
+
+    @property
+    def served_domains(self) -> dict[str, str]:
+        """The role that serves each domain."""
+        return {route.domain: route.role for route in self.routes if route.domain}
 
     @property
     def allowed_domains(self) -> dict[str, str]:

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, Refused
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.provision.clusters import CANTAL_PORT, Cluster
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_on_node, wait_until
 from manor.provision.removal_plan import ClusterView
-from manor.volumes.pin import read_pins
 
 FORGOTTEN_WITHIN_S: Final = 120.0
 GOSSIP_WITHIN_S: Final = 15.0
@@ -28,16 +28,16 @@ GOSSIP_WITHIN_S: Final = 15.0
 
 def read_view(agent: Client) -> ClusterView:
     try:
-        schedule = agent.get("/v1/schedule").get("data")
+        schedule = fetch_schedule(agent)
     except Refused as error:
         if error.status != 404:
             raise
-        schedule = None
+        schedule = Schedule()
     return view_of(msgspec.convert(agent.get("/v1/nodes"), dict[str, NodeInfo]), schedule)
 
 
-def view_of(nodes: Mapping[str, NodeInfo], schedule: object) -> ClusterView:
-    return ClusterView(nodes, read_pins(schedule))
+def view_of(nodes: Mapping[str, NodeInfo], schedule: Schedule) -> ClusterView:
+    return ClusterView(nodes, schedule.pins)
 
 
 def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, recover: bool) -> None:

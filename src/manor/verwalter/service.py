@@ -27,7 +27,6 @@ from manor.http.static_files import APPLICATION, single_page_application
 from manor.kernel import heap
 from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
-from manor.model.ingress.routes import served_domains
 from manor.model.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.model.schedule import Envelope
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
@@ -44,6 +43,7 @@ from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.daemon_metrics import DaemonMetrics
 from manor.verwalter.decision_log import DecisionLog
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.durability import ScheduleSyncer, are_writable
 from manor.verwalter.election.indirect_schedules import IndirectSchedules
 from manor.verwalter.election.network import Network, Peers, open_port
@@ -167,7 +167,7 @@ class Daemon:
             self.own_volumes.want(envelope)
             self.service_map.want(applied)
             self.ingress.want(applied)
-            self.certificates.domains = served_domains(applied.data)
+            self.certificates.domains = decode_schedule(applied).served_domains
         self.rounds.adopted(envelope)
         self.syncer.want(envelope)
         self.deployer.want(applied)

@@ -17,8 +17,8 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.model.schedule import Envelope
-from manor.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, read_operations, view_operation
-from manor.volumes.pin import read_pins
+from manor.verwalter.decoded_schedule import decode_schedule
+from manor.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, view_operation
 
 _HEARD_WITHIN_S: Final = 30.0
 _RESPONSE_WITHIN_S: Final = 25.0
@@ -63,7 +63,9 @@ class VolumeWorkers:
         self._heard[id] = time.monotonic(), progress
         if (envelope := self._current_schedule()) is None:  # a worker must not act on one from before a reboot
             raise HttpProblem(503, "this node does not have the leader's schedule yet")
-        return msgspec.to_builtins(view_operation(id, read_operations(envelope.data), read_pins(envelope.data)))
+        return msgspec.to_builtins(
+            view_operation(id, decode_schedule(envelope).operations, decode_schedule(envelope).pins)
+        )
 
     def _relay(self, request: Request) -> Response:
         try:

@@ -7,7 +7,7 @@ import secrets
 import shlex
 import subprocess
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import IO, Any, Final
@@ -19,12 +19,14 @@ from manor.client.conditions.volumes import (
 )
 from manor.client.connection import Connection, act
 from manor.client.killed_servers import warning_of_kills
+from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import require_attached
 from manor.features import Feature
 from manor.http.client import Client
+from manor.model.schedule_parts import Schedule
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
 from manor.provision.new_members import learn_logins
@@ -35,7 +37,7 @@ from manor.volume_operations.runs import await_runs
 from manor.volume_operations.submission import Operations
 from manor.volumes.abandoned_locks import ABANDONED_LOCKS
 from manor.volumes.coordinator import LEASE_MS
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 from manor.volumes.request import FileOperation, VolumeRequest
 
 _VOLUME: Final[Call[VolumeRequest, str]] = Call(
@@ -67,7 +69,7 @@ class VolumeAccess:
     say: Callable[[str], None]
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     set_fences: dict[str, SetFence] = field(default_factory=dict, init=False)  # by node; see `fencing.py`
-    _last_schedule: Any = field(default=None, init=False, repr=False)
+    _last_schedule: Schedule = field(default_factory=Schedule, init=False, repr=False)
 
     @property
     def operations(self) -> Operations:
@@ -78,12 +80,12 @@ class VolumeAccess:
         """A new connection each time, because no decision on data may rest on a reused response."""
         return Connection(self.agent, self.say)
 
-    def schedule(self) -> Any:
-        self._last_schedule = self.connection.get("/v1/schedule")["data"]
+    def schedule(self) -> Schedule:
+        self._last_schedule = fetch_schedule(self.connection)
         return self._last_schedule
 
-    def pins(self) -> dict[str, VolumePin]:
-        return read_pins(self.schedule())
+    def pins(self) -> Mapping[str, VolumePin]:
+        return self.schedule().pins
 
     def act(self, action: str, key: str, **fields: str) -> str:
         return str(self._send_action(action, key, **fields)["message"])
@@ -144,7 +146,7 @@ class VolumeAccess:
     @cached_property
     def _replicated(self) -> set[str]:
         """Return the replicated volumes as last seen: a call to a node must also work while there is no schedule."""
-        return {key for key, pin in read_pins(self._last_schedule or {}).items() if pin.is_movable}
+        return {key for key, pin in self._last_schedule.pins.items() if pin.is_movable}
 
     # The lease.
 

@@ -22,7 +22,6 @@ from manor.features import Feature
 from manor.http.agent_clock import cluster_time
 from manor.kernel.clock import STEP_MIN_MS
 from manor.model.responses import NodeInfo
-from manor.model.role_state import cluster_state
 from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
@@ -108,7 +107,7 @@ class BackupNodes:
 
     def _in_order_of_making(self, files: list[BackupSnapshot]) -> list[BackupSnapshot]:
         """Correct the times of stored backups where a wrong clock has named one."""
-        shift_ms = cluster_state(self.transfer.schedule()).clock_shift_ms if files else 0
+        shift_ms = self.transfer.schedule().cluster.clock_shift_ms if files else 0
         now = int(1000 * cluster_time()) + STEP_MIN_MS
         times = {
             volume: corrected_times({file.id for file in files if file.volume == volume}, shift_ms, now)

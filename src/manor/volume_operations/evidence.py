@@ -10,12 +10,12 @@ import contextlib
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from manor.client.snapshot import schedule_of
+from manor.client.snapshot import ScheduleResponse
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import QUICK_S, Say, Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError
@@ -23,13 +23,14 @@ from manor.features import Feature
 from manor.http.client import ClientError
 from manor.lithos.formats.state import MasterStatus
 from manor.model.responses import Status
+from manor.model.schedule_parts import Schedule
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
 from manor.provision.remote import CONNECTIONS_AT_ONCE, NodeTooOld, Remote, RemoteFailed, RootRefused
 from manor.shell import shell_script
 from manor.volumes.fence import is_in_force
 from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 from manor.volumes.presence import OwnVolumes
 
 _INSPECT: Final[Call[InspectionRequest, Inspection]] = Call(
@@ -83,7 +84,8 @@ class ClusterKnowledge(msgspec.Struct, frozen=True, kw_only=True):
     """What the rest of the cluster knows, for a command that also works without a leader."""
 
     leader: str | None = None
-    schedule: Mapping[str, Any] = {}  # the leader's, or one that is known to be newer than the node's; else empty
+    # The leader's schedule, or one that is known to be newer than the node's. Otherwise it is empty.
+    schedule: Schedule = msgspec.field(default_factory=Schedule)
     pins: Mapping[str, VolumePin] = {}  # without a leader: the latest generation that any other node knows
 
 
@@ -171,7 +173,7 @@ def ask_cluster(cluster: Cluster, node: str, say: Say = to_stderr) -> ClusterKno
         led = [(host, leader) for host, leader in zip(hosts, leaders, strict=True) if leader is not None]
         for host, leader in sorted(led, key=lambda pair: pair[0].name != pair[1]):  # the leader itself comes first
             if envelope := _fetch_envelope(cluster, host):
-                schedule = schedule_of(envelope)
+                schedule = envelope.schedule
                 return ClusterKnowledge(leader=leader, schedule=schedule, pins=_pins_in(schedule))
         stored = pool.map(lambda host: _fetch_envelope(cluster, host), hosts)
         claims = pool.map(lambda host: _fetch_claims(cluster, host), [host for host in hosts if host.name != node])
@@ -180,24 +182,23 @@ def ask_cluster(cluster: Cluster, node: str, say: Say = to_stderr) -> ClusterKno
 
 
 def _without_leader(
-    node: str, envelopes: Mapping[str, Mapping[str, Any]], claims: Collection[Mapping[str, VolumePin]]
+    node: str, envelopes: Mapping[str, ScheduleResponse], claims: Collection[Mapping[str, VolumePin]]
 ) -> ClusterKnowledge:
     def position(host: str) -> tuple[int, int]:
-        return envelopes[host].get("epoch", 0), envelopes[host].get("timestamp", 0)
+        return envelopes[host].epoch, envelopes[host].timestamp
 
-    stored = [_pins_in(schedule_of(envelope)) for host, envelope in envelopes.items() if host != node]
+    stored = [_pins_in(envelope.schedule) for host, envelope in envelopes.items() if host != node]
     candidates = [pair for pins in (*claims, *stored) for pair in pins.items()]
     latest = dict(sorted(candidates, key=lambda pair: pair[1].generation))
     newer = [host for host in envelopes if node in envelopes and position(host) > position(node)]
-    return ClusterKnowledge(schedule=schedule_of(envelopes[max(newer, key=position)]) if newer else {}, pins=latest)
+    return ClusterKnowledge(schedule=envelopes[max(newer, key=position)].schedule if newer else Schedule(), pins=latest)
 
 
-def _fetch_envelope(cluster: Cluster, host: Host) -> Mapping[str, Any]:
+def _fetch_envelope(cluster: Cluster, host: Host) -> ScheduleResponse | None:
     try:
-        envelope: Mapping[str, Any] = cluster.agent(host, answer_within_s=2 * QUICK_S).get("/v1/schedule")
+        return cluster.agent(host, answer_within_s=2 * QUICK_S).get("/v1/schedule", ScheduleResponse)
     except ClientError:
-        return {}
-    return envelope
+        return None
 
 
 def _fetch_claims(cluster: Cluster, host: Host) -> dict[str, VolumePin]:
@@ -207,8 +208,8 @@ def _fetch_claims(cluster: Cluster, host: Host) -> dict[str, VolumePin]:
     return {key: VolumePin(host=host.name, ts=label.generation, id=label.id) for key, label in assigned.items()}
 
 
-def _pins_in(schedule: Mapping[str, Any]) -> dict[str, VolumePin]:
+def _pins_in(schedule: Schedule) -> Mapping[str, VolumePin]:
     try:
-        return read_pins(schedule)
+        return schedule.pins
     except msgspec.ValidationError:  # a custom scheduler's state
         return {}

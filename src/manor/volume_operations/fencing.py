@@ -24,8 +24,7 @@ from manor.provision.remote import NodeTooOld, RemoteFailed, RootRefused
 from manor.volume_operations.access import SetFence, VolumeAccess
 from manor.volume_operations.evidence import probe
 from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult
-from manor.volumes.operation import read_operations, running_on
-from manor.volumes.pin import read_pins
+from manor.volumes.operation import running_on
 
 # Its response is a `FenceResult`, or empty from an older node.
 FENCE: Final[Call[FenceRequest, str]] = Call(name="fence", response=str, needs=Feature.FENCES, older=lambda _: [])
@@ -126,8 +125,8 @@ def _has_stayed(access: VolumeAccess, node: str, generations: Mapping[str, int])
         return False
     snapshot = ClusterSnapshot(access.agent)
     snapshot.require_leader()
-    pins = read_pins(snapshot.schedule)
-    if node not in snapshot.brief_nodes or running_on(generations, read_operations(snapshot.schedule)):
+    pins = snapshot.schedule.pins
+    if node not in snapshot.brief_nodes or running_on(generations, snapshot.schedule.operations):
         return False
     return all(
         key in pins and (pins[key].host, pins[key].generation, pins[key].lock) == (node, generation, None)

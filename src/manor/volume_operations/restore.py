@@ -28,7 +28,7 @@ from manor.config.errors import ManorError
 from manor.http.agent_clock import cluster_time
 from manor.model.responses import NodeInfo
 from manor.model.views.migrations import migration_warnings
-from manor.model.views.volumes import Inventory, take_inventory
+from manor.model.views.volumes import Inventory, deployed_mounts, take_inventory
 from manor.transfer.order import Content
 from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -36,8 +36,6 @@ from manor.volume_operations.release_times import fetch_periods
 from manor.volume_operations.restored_logins import reporting_logins
 from manor.volume_operations.verify import verify_operation
 from manor.volumes.operation import Operation, Step
-from manor.volumes.path_volumes import deployed_mounts
-from manor.volumes.pin import read_pins
 from manor.volumes.space import Space, require_space, require_space_inside
 
 
@@ -165,7 +163,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     project = request.name.partition("/")[0]  # a volume may have been backed up under another name
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
-    pins = read_pins(schedule)
+    pins = schedule.pins
     inventory = take_inventory(schedule, members)
     now = int(cluster_time() * 1000)
     current = [] if stored_only else nodes.catch_up(project, _nodes_with_later_writes(request, inventory))

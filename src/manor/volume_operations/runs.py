@@ -14,7 +14,6 @@ from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.deployment.runs.one_off import runs_on_volumes
 from manor.http.client import Client
-from manor.volumes.pin import read_pins
 
 JOB_ENDS_WITHIN_S: Final = 300.0
 
@@ -36,5 +35,5 @@ def runs_ended(volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[N
     if snapshot.waited_s >= limit_s:
         remedy = f"wait for it, or run `manor stop -p {project} {name}`"
         return Failed(f"the {kind} {name} uses the data, so {changes.unchanged()}; {remedy}")
-    nodes = [pin.host for key, pin in read_pins(view.schedule).items() if key in volumes]
+    nodes = [pin.host for key, pin in view.schedule.pins.items() if key in volumes]
     return Waiting(f"the {kind} {name}, which uses the data", nodes)

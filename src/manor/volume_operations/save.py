@@ -19,7 +19,6 @@ from manor.client.wait import WaitFailed, retry
 from manor.config.errors import ManorError
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
-from manor.model.schedule_parts import role_parts
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
@@ -91,7 +90,7 @@ def _last_backup(inventory: Inventory, volume: VolumeInfo) -> _Source:
 def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo, *, archive: bool) -> _Source:
     sandbox, _, name = volume.name.partition("/")
     now = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
-    for role in role_parts(access.schedule()).values():
+    for role in access.schedule().roles.values():
         job = role.backup_commands.get(name)
         if job and role.sandbox == sandbox and not archive:
             command = ["lithos_cmd", *dump_arguments(f"{sandbox}/{job.instance}", job.command)]

@@ -5,7 +5,7 @@ Its premise is that the node's schedule from before the boot is still right. The
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +14,6 @@ from manor.model.views.held_services import is_being_replaced, volumes_of, why_u
 from manor.volume_operations.evidence import ClusterKnowledge, Evidence
 from manor.volume_operations.premises import Finding, describe_copies
 from manor.volumes.inspection import InspectedInstance, Inspection
-from manor.volumes.pin import cluster_state
 
 
 class StartPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,8 +97,7 @@ def _find_obstacle(node: str, key: str, inspection: Inspection, cluster: Cluster
     """
     pin = cluster.pins.get(key)
     label = inspection.assigned.get(key)
-    deletions = cluster_state(cluster.schedule, "deleted_volumes")
-    if pin is None and label is not None and isinstance(deletions, Mapping) and key in deletions:
+    if pin is None and label is not None and key in cluster.schedule.cluster.deleted_volumes:
         return _Obstacle(f"{key} was deleted", label.generation)
     is_later = pin is not None and label is not None and label.generation < pin.generation
     if pin is not None and pin.host != node and (is_later or cluster.schedule):

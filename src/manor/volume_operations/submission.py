@@ -22,7 +22,7 @@ from manor.client.conditions.volumes import (
 )
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
 from manor.features import Feature
@@ -33,7 +33,7 @@ from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
 from manor.volume_operations.runs import await_runs
-from manor.volumes.operation import Operation, Phase, Step, read_operations, running_on
+from manor.volumes.operation import Operation, Phase, Step, running_on
 
 _START: Final[Call[Order, str]] = Call(
     name="start-transfer", response=str, needs=Feature.TRANSFERS, older=lambda _: ["manor.transfer.launcher", "start"]
@@ -106,8 +106,8 @@ class Operations:
         can_store = 2 * sum("disk" not in node.errors for node in nodes) > len(nodes)
         return can_store and all(report.volume_operations is not None for report in reports)
 
-    def read(self) -> dict[str, Operation]:
-        return read_operations(self._connection.get("/v1/schedule")["data"])
+    def read(self) -> Mapping[str, Operation]:
+        return fetch_schedule(self._connection).operations
 
     def resume(self, request: str) -> Operation | None:
         """Follow the running operation that an interrupted command with the same request has submitted."""
@@ -183,7 +183,7 @@ class Operations:
         shown: set[int | str] = set()
 
         def check(snapshot: ClusterSnapshot) -> Outcome[Operation]:
-            running = read_operations(snapshot.schedule).get(id)
+            running = snapshot.schedule.operations.get(id)
             if running is not None and not running.has_ended and running.phase not in shown:
                 shown.add(running.phase)
                 for key in running.volumes:

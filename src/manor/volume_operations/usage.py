@@ -7,15 +7,13 @@ from collections.abc import Mapping, Sequence
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
-from manor.model.schedule_parts import role_parts
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
 from manor.provision.remote import NodeTooOld
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.operation import Step
-from manor.volumes.pin import excluded_volumes
 
 
 def check_upload(access: VolumeAccess, key: str, node: str) -> str:
@@ -50,7 +48,7 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
             access.say(f"warning: {step.volume} on {volume.node} may go unused: {doubt}")
 
 
-def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mapping[str, VolumeInfo]) -> list[str]:
+def check_mounted(filled: Sequence[Step], schedule: Schedule, volumes: Mapping[str, VolumeInfo]) -> list[str]:
     """Raise ManorError if a deployed project runs without the data that it was given, and return warnings.
 
     A project's restore also brings back volumes that it has stopped using. That only warns, unless one of them is new
@@ -61,7 +59,7 @@ def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mappi
     if not unmounted or not _is_deployed(schedule, sandbox):
         return []
     mounted = {key for key, volume in volumes.items() if key.startswith(f"{sandbox}/") and volume.users and volume.node}
-    left_out = sorted(mounted - {step.volume for step in filled} - excluded_volumes(schedule))
+    left_out = sorted(mounted - {step.volume for step in filled} - schedule.excluded_volumes)
     text = f"the data is in {', '.join(step.volume for step in unmounted)}, but no service mounts that"
     may_be_renamed = bool(left_out) and any(not step.generation for step in unmounted)
     if len(unmounted) < len(filled) and not may_be_renamed:
@@ -70,5 +68,5 @@ def check_mounted(filled: Sequence[Step], schedule: ScheduleData, volumes: Mappi
     raise ManorError(f"{text}{instead}; deploy a service that does")
 
 
-def _is_deployed(schedule: ScheduleData, sandbox: str) -> bool:
-    return any(role.sandbox == sandbox and role.is_deployed for role in role_parts(schedule).values())
+def _is_deployed(schedule: Schedule, sandbox: str) -> bool:
+    return any(role.sandbox == sandbox and role.is_deployed for role in schedule.roles.values())

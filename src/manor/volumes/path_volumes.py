@@ -5,10 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from collections.abc import Mapping
-from typing import Any
-
-from manor.delivery.project_section import PROJECT_KEY, MountRecord, read_project_section
 
 
 def volume_for(key: str, *, shipped: bool = False) -> str:
@@ -25,10 +21,3 @@ def volume_names(key: str) -> tuple[str, str]:
     """Return both names that a directory's volume may have. A new one gets the first."""
     is_project = key == "."
     return volume_for(key, shipped=is_project), volume_for(key, shipped=not is_project)
-
-
-def deployed_mounts(schedule: Mapping[str, Any], project: str) -> list[MountRecord]:
-    """Return the records of the paths that have a volume in a project's running release."""
-    role = (schedule.get("roles") or {}).get(project) or {}
-    section = read_project_section((role.get("info") or {}).get(PROJECT_KEY))
-    return [] if section is None else [record for record in section.mounts if record.volume]

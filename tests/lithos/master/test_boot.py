@@ -15,10 +15,10 @@ from manor.kernel.process import boot_id
 from manor.lithos.commands.boot_override import override_boot_hold
 from manor.lithos.commands.fence import fence_volumes
 from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon
+from manor.model.schedule_parts import Schedule
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations.evidence import ClusterKnowledge
 from manor.volumes.fence import FenceRequest
-from manor.volumes.pin import read_pins
 from tests.lithos.machine import PATIENCE_S
 from tests.provision.installed_node import installed_node
 from tests.waiting import wait_until
@@ -130,7 +130,7 @@ def leader_knows(host, generation, **state):
         "roles": {"shop": {"sandbox": "shop", "unplaced": {"web": 1, "db": 1}}},
         "state": {"shop": state, "_cluster": {"volumes": pins}},
     }
-    return {"leader": "node1", "schedule": schedule, "pins": read_pins(schedule)}
+    return {"leader": "node1", "schedule": schedule, "pins": Schedule(schedule).pins}
 
 
 @pytest.mark.parametrize("is_older", [False, True])

@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from manor.demo.wait import wait_until
-from manor.volumes.operation import read_operations
+from manor.model.schedule_parts import Schedule
 from tests.storage.testbed import WAIT_S
 from tests.storage.traffic import request
 
@@ -164,7 +164,7 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
         survivor = bed.cluster.address(bed.others(node)[0])
         assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
         assert "a load is complete" in bed.manor("volumes", "wait", "files")
-        (operation,) = read_operations(bed.agent().get("/v1/schedule")["data"]).values()
+        (operation,) = Schedule(bed.agent().get("/v1/schedule")["data"]).operations.values()
         bed.manor("volumes", "load", "files", f"{node}:{operation.kept['ledger/files']}")
         assert bed.traffic.lost(survivor) == []
 

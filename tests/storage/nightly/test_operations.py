@@ -10,8 +10,8 @@ from functools import partial
 import pytest
 
 from manor.demo.wait import wait_until
+from manor.model.schedule_parts import Schedule
 from manor.volumes.attached import attached_path
-from manor.volumes.operation import read_operations
 from tests.demo.machines import rebooting
 from tests.storage.testbed import SMALL, WAIT_S
 from tests.storage.traffic import request
@@ -138,7 +138,7 @@ def test_a_load_can_be_undone_after_the_volume_has_left_its_image(deployed, tmp_
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     latest = uploads(bed)
     bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
-    operations = read_operations(bed.agent().get("/v1/schedule")["data"]).values()
+    operations = Schedule(bed.agent().get("/v1/schedule")["data"]).operations.values()
     kept = max(operations, key=lambda operation: operation.phase_ts).kept["ledger/files"]
     undo = ("volumes", "load", "files", f"{bed.holder()}:{kept}")
     bed.deploy({"replicated": False})

@@ -11,6 +11,7 @@ from manor.client.problems import fetch_problems
 from manor.http.client import Client
 from manor.model.release import ImageSource
 from manor.model.responses import CertificateInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.overview import Project, list_projects
 from manor.provision.clusters import Cluster, ClusterFile
@@ -36,16 +37,16 @@ def compiled_release(directory):
 
 
 def schedule_of(**roles):
-    state = {name: {"slots": {"a": {"daemons": daemons}}} for name, daemons in roles.items()}
+    state = {name: {"slots": {"a": {"version": "v1", "daemons": daemons}}} for name, daemons in roles.items()}
     return {"roles": {name: {"version": "v1"} for name in roles}, "state": state}
 
 
 def test_only_what_the_compiler_wrote_is_a_project(tmp_path):
     native = {"service": {"image": "app.1", "config": "/config/service.yaml"}}
     schedule = schedule_of(shop=compiled_release(tmp_path)["daemons"], site=native, custom="anything")
-    assert [name for name in (*schedule["roles"], "absent") if is_compose_project(schedule, name)] == ["shop"]
+    assert [name for name in (*schedule["roles"], "absent") if is_compose_project(Schedule(schedule), name)] == ["shop"]
     schedule["roles"]["shop"]["version"] = None
-    assert list_projects(schedule, []) == {}, "it was removed"
+    assert list_projects(Schedule(schedule), []) == {}, "it was removed"
 
 
 def test_a_release_records_the_images_of_the_file(tmp_path):
@@ -61,7 +62,9 @@ def test_a_domain_is_https_unless_it_gets_no_certificate(tmp_path):
     routes.append({"service": "native/web", "port": 81})
     schedule["network"] = {"ingress": [{"service": "shop/web", "target": 8000} | route for route in routes]}
     certificates = [CertificateInfo(domain="shop.test", source="acme"), CertificateInfo(domain="shop.lan")]
-    assert [(one.url, one.port, one.udp) for one in list_projects(schedule, certificates)["shop"].endpoints] == [
+    assert [
+        (one.url, one.port, one.udp) for one in list_projects(Schedule(schedule), certificates)["shop"].endpoints
+    ] == [
         ("https://shop.test", None, False),
         ("http://shop.lan", None, False),
         (None, None, False),
@@ -79,7 +82,7 @@ def test_an_update_replaces_only_the_services_that_changed(backward, process):
     update = {"id": "1", "source": "a", "target": "b", "started_ts": 0, "backward": backward}
     state = {"version": "v1", "version_ts": 0, "slots": slots, "update": update}
     schedule = {"roles": {"shop": {"version": "v1"}}, "state": {"shop": state}}
-    assert list_projects(schedule, [])["shop"].replacing == {"web": process}
+    assert list_projects(Schedule(schedule), [])["shop"].replacing == {"web": process}
 
 
 @pytest.mark.system

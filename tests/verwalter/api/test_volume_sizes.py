@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.config.errors import ManorError
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.render.deployer import Renderer
 from manor.verwalter.render.protocol import RenderRequest
@@ -15,8 +16,11 @@ MIB = 1 << 20
 
 
 def test_a_size_is_measured_once_and_a_failure_is_left_out():
-    schedule = {"roles": {"shop": {"sandbox": "box", "volumes": {"broken": "a", "data": "a", "elsewhere": "b"}}}}
+    role = {"sandbox": "box", "volumes": {"broken": "a", "data": "a", "elsewhere": "b"}}
     measured = []
+
+    def schedule() -> Schedule:
+        return Schedule({"roles": {"shop": role}})
 
     async def measure(sandbox, volume):
         measured.append(f"{sandbox}/{volume}")
@@ -25,7 +29,7 @@ def test_a_size_is_measured_once_and_a_failure_is_left_out():
         return 4096
 
     async def poll(*roles):
-        sizes, responses = VolumeSizes("a", lambda: schedule, measure), []
+        sizes, responses = VolumeSizes("a", schedule, measure), []
         for role in roles:
             responses.append(sizes.of_role(SimpleNamespace(parameters={"role": role})))
             await asyncio.sleep(0)

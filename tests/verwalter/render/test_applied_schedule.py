@@ -14,6 +14,7 @@ from manor.lithos.process_config import (
     read_applied_schedule,
 )
 from manor.model.schedule import Envelope
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import applied_schedule
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
@@ -22,7 +23,6 @@ from manor.verwalter.render.protocol import BUILT_IN, RenderResult
 from manor.verwalter.render.templates import ScheduleLookups, Templates
 from manor.verwalter.settings import Identity, Options, Settings
 from manor.verwalter.storage import Deployed, Storage
-from manor.volumes.pin import read_pins
 from tests.verwalter.scheduler.simulated_cluster import after
 from tests.verwalter.scheduler.test_new_volumes import Cluster, service
 from tests.waiting import wait_until
@@ -149,7 +149,7 @@ def test_a_returning_nodes_database_matches_the_file_that_it_rendered_before(tmp
     cluster = Cluster("shop")
     cluster.deploy(db=service("rows"), web=service(instances=3))
     node = cluster.settle()["rows"]
-    generation = read_pins(cluster.play.schedule)["shop/rows"].generation
+    generation = Schedule(cluster.play.schedule).pins["shop/rows"].generation
     variables = variables_of_node(cluster.play.schedule, node)["shop"]
     text = Templates(BUILT_IN / "lithos", BUILT_IN).render(
         "processes.yaml.j2", variables, ScheduleLookups({}, {}, None)

@@ -13,6 +13,7 @@ import random
 import sys
 from collections import Counter
 
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import view_of
@@ -119,7 +120,7 @@ class World:
     def _view(self):
         self.play.now += DEAD_MS * (not self.has_leader)
         schedule = self.play.schedule
-        return view_of(describe_nodes(self.play._input()["nodes"], schedule), schedule)
+        return view_of(describe_nodes(self.play._input()["nodes"], Schedule(schedule)), Schedule(schedule))
 
     def _act(self, action, role="_cluster", **fields):
         self._require(self.has_leader)

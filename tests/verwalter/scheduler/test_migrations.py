@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import describe_pending, has_run_since, migration_warnings, release_of_data
 from manor.volume_operations.sources import replaced_at
 from manor.volumes.operation import Milestone, read_operations
@@ -103,9 +104,9 @@ def test_a_first_deployment_migrates_what_was_restored_before_it(play):
     restore(play)
     play.runtime["site"]["v2"] = play.runtime["site"]["v1"]
     play.round()
-    assert release_of_data(play.schedule, KEY) == "v1"
+    assert release_of_data(Schedule(play.schedule), KEY) == "v1"
     settle(play)
-    assert (unmigrated(play), release_of_data(play.schedule, KEY)) == ([], "v2")
+    assert (unmigrated(play), release_of_data(Schedule(play.schedule), KEY)) == ([], "v2")
 
 
 @pytest.mark.parametrize(
@@ -159,20 +160,20 @@ def test_a_migration_that_began_before_a_promotion_does_not_count(play, disks):
 
 def test_a_backup_of_unmigrated_data_is_not_of_the_running_release(play):
     settle(play)
-    assert release_of_data(play.schedule, KEY) == "v1"
+    assert release_of_data(Schedule(play.schedule), KEY) == "v1"
     deploy(play, "v2", web="web.2")
-    assert release_of_data(play.schedule, KEY) == "v1"
+    assert release_of_data(Schedule(play.schedule), KEY) == "v1"
     settle(play)
-    assert release_of_data(play.schedule, KEY) == "v2"
-    assert describe_pending(play.schedule, [KEY]) == ""
+    assert release_of_data(Schedule(play.schedule), KEY) == "v2"
+    assert describe_pending(Schedule(play.schedule), [KEY]) == ""
     restore(play)
-    assert release_of_data(play.schedule, KEY) == "v1"
-    assert "`manor deploy` of site runs `migrate`" in describe_pending(play.schedule, [KEY])
+    assert release_of_data(Schedule(play.schedule), KEY) == "v1"
+    assert "`manor deploy` of site runs `migrate`" in describe_pending(Schedule(play.schedule), [KEY])
     load(play)
-    assert release_of_data(play.schedule, KEY) == ""
+    assert release_of_data(Schedule(play.schedule), KEY) == ""
     migrate(play, "v2")
     settle(play)
-    assert release_of_data(play.schedule, KEY) == "v2"
+    assert release_of_data(Schedule(play.schedule), KEY) == "v2"
 
 
 @pytest.mark.parametrize(
@@ -183,11 +184,11 @@ def test_a_warning_names_both_ways_on(play, release, way_back):
     settle(play)
     deploy(play, "v2", web="web.2")
     settle(play)
-    [warning] = migration_warnings(play.schedule, {KEY: release, "site/files": "v2"})
+    [warning] = migration_warnings(Schedule(play.schedule), {KEY: release, "site/files": "v2"})
     assert f"the data for {KEY} " in warning and "may not have seen `migrate` of the running release v2" in warning
     assert way_back in warning and "`manor deploy` of site" in warning
-    assert migration_warnings(play.schedule, {KEY: "v2", "other/data": ""}) == []
-    [warning] = migration_warnings(play.schedule, {KEY: "", "site/files": "v1"})
+    assert migration_warnings(Schedule(play.schedule), {KEY: "v2", "other/data": ""}) == []
+    [warning] = migration_warnings(Schedule(play.schedule), {KEY: "", "site/files": "v1"})
     assert f"the data for {KEY}, site/files is at least in part from release v1" in warning
 
 
@@ -196,15 +197,15 @@ def test_kept_content_is_of_the_running_release_until_the_next_one(play):
     kept_at = play.schedule["state"]["site"]["version_ts"]
     source = Path(f"n1:/var/lib/manor/volumes/site/.replaced/data.{kept_at}000000")
     assert (replaced_at(source, KEY), replaced_at(source, "site/files")) == (kept_at, None)
-    assert has_run_since(play.schedule, KEY, kept_at)
+    assert has_run_since(Schedule(play.schedule), KEY, kept_at)
     deploy(play, "v2", web="web.2")
     settle(play)
-    assert not has_run_since(play.schedule, KEY, kept_at)
+    assert not has_run_since(Schedule(play.schedule), KEY, kept_at)
 
 
 def test_without_jobs_only_a_completed_service_is_worth_a_warning():
     schedule = {"roles": {"site": {"sandbox": "site", "version": "v2"}}, "state": {"site": {}}}
-    assert migration_warnings(schedule, {KEY: ""}) == []
+    assert migration_warnings(Schedule(schedule), {KEY: ""}) == []
     schedule["state"]["site"]["completed"] = {"setup": {"entry": "setup-a", "count": 1}}
-    [warning] = migration_warnings(schedule, {KEY: ""})
+    [warning] = migration_warnings(Schedule(schedule), {KEY: ""})
     assert warning.endswith("migrate the data with `manor restart site/setup`")

@@ -8,6 +8,7 @@ import pytest
 from manor.cli.nodes.status import _describe_update
 from manor.model import role_state
 from manor.model.responses import Phase, Update
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, simulate, site
 
@@ -20,7 +21,7 @@ def start_update(settings):
 
 
 def received_update(schedule):
-    update = describe_roles(schedule, {}, [])["site"].update
+    update = describe_roles(Schedule(schedule), {}, [])["site"].update
     return msgspec.json.decode(msgspec.json.encode(update), type=Update | None)
 
 

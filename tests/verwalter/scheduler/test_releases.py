@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import is_compose_project
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.volumes.operation import Phase, read_operations
@@ -593,7 +594,7 @@ def test_a_release_says_that_it_is_a_compose_project(play, section, is_compose):
     play.runtime["site"]["v1"]["project"] = section
     part = role(settle(play))
     assert part["version"] == "v1"
-    assert is_compose_project({"roles": {"site": part}}, "site") == is_compose
+    assert is_compose_project(Schedule({"roles": {"site": part}}), "site") == is_compose
 
 
 def test_compress_applies_but_stays_out_of_the_declaration_that_older_clients_parse(play):

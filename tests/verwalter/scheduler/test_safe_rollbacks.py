@@ -8,6 +8,7 @@ import pytest
 from manor.client.conditions.rollout import Observation, Rollout, Trouble
 from manor.client.connection import Connection
 from manor.deployment.plan import schema_change
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
 from tests.verwalter.scheduler.simulated_cluster import answer_to, images
 from tests.verwalter.scheduler.watched_project import WatchedProject
@@ -61,7 +62,7 @@ class Shop(WatchedProject):
 
     @property
     def role(self):
-        return describe_roles(self.play.schedule, {}, ())["shop"]
+        return describe_roles(Schedule(self.play.schedule), {}, ())["shop"]
 
 
 @pytest.mark.parametrize("fault", [UNHEALTHY, HANGING, AT_LOCALHOST])

@@ -6,6 +6,7 @@ import pytest
 from manor.deployment.services import ClusterView
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import (
@@ -75,14 +76,14 @@ def update(play, version, **daemons):
 
 def summary(play):
     schedule = play.round().outcome.data
-    nodes = describe_nodes(play._input()["nodes"], schedule)
-    return describe_roles(schedule, nodes, list_instances(schedule, nodes))["site"]
+    nodes = describe_nodes(play._input()["nodes"], Schedule(schedule))
+    return describe_roles(Schedule(schedule), nodes, list_instances(Schedule(schedule), nodes))["site"]
 
 
 def test_clients_learn_how_long_a_first_release_may_take(play):
     play.runtime["slow"] = {"v1": release() | {"role": {"update": {"up-timeout": "7m"}}}}
     settle(play)
-    roles = describe_roles(play.round().outcome.data, {}, [])
+    roles = describe_roles(Schedule(play.round().outcome.data), {}, [])
     assert {name: one.up_timeout_s for name, one in roles.items()} == {"site": None, "slow": 420}
 
 
@@ -102,7 +103,11 @@ def hosts_of(play, entry="seed"):
 
 def seed_state(play):
     schedule = play.round().outcome.data
-    return ClusterView(schedule, describe_nodes(play._input()["nodes"], schedule)).services("site")["seed"].state
+    return (
+        ClusterView(Schedule(schedule), describe_nodes(play._input()["nodes"], Schedule(schedule)))
+        .services("site")["seed"]
+        .state
+    )
 
 
 @pytest.mark.parametrize("node_count", [3])
@@ -531,7 +536,7 @@ def test_a_first_release_is_not_blamed_for_the_migration_of_the_one_it_replaced(
     reported = play._input()["nodes"]
     run = {"status": "failed", "exit": 1, "started": started_s * 1000, "ended": 1_800_000_030_000}
     reported["n1"]["report"]["jobs"] = {f"site.migrate.{started_s}": run}
-    jobs = describe_roles(schedule, describe_nodes(reported, schedule), [])["site"].jobs
+    jobs = describe_roles(Schedule(schedule), describe_nodes(reported, Schedule(schedule)), [])["site"].jobs
     assert (jobs["migrate"].last is not None) == is_shown
 
 

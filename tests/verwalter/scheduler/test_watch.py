@@ -10,6 +10,7 @@ from manor.model.health.role_checks import check_roles
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.traffic_checks import check_traffic
 from manor.model.responses import Status
+from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
 from manor.model.views.listings import describe_roles
 from manor.verwalter.ingress.publisher import version_label
@@ -24,9 +25,9 @@ SHORT = {"seconds": 60}
 
 def problems(shop):
     schedule = shop.play.schedule
-    roles = describe_roles(schedule, {}, ())
+    roles = describe_roles(Schedule(schedule), {}, ())
     snapshot = HealthSnapshot(
-        now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=schedule, roles=roles
+        now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=Schedule(schedule), roles=roles
     )
     return [problem.kind for problem in (*check_roles(snapshot), *check_traffic(snapshot))]
 
@@ -439,7 +440,7 @@ def test_errors_of_an_unchanged_service_belong_to_the_change_behind_it():
 
     def label(*entries):
         backends = dict.fromkeys(shop.play.machines, SimpleNamespace(entries=entries))
-        return version_label(shop.play.schedule, "shop", SimpleNamespace(backends=backends))
+        return version_label(Schedule(shop.play.schedule), "shop", SimpleNamespace(backends=backends))
 
     shop.deploy("v2", "db")
     assert [label("web-a"), label(), label("db-a")] == ["v1,v2", "v1,v2", "v1"]

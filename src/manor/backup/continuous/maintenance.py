@@ -14,7 +14,6 @@ from manor.backup.continuous.streamer import CATCH_UP_FILE, SPOOLS
 from manor.backup.leader_contact import is_cut_off
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree
-from manor.volumes.pin import read_pins
 
 _CAUGHT_UP_WITHIN_S: Final = 60.0
 _IDS_AT_ONCE: Final = 2000
@@ -30,7 +29,7 @@ def forget_expired(node: Node, now: int) -> int:
     config = node.config()
     restic = node.restic()
     listing = list_continuous(restic)
-    pins = read_pins(node.schedule())
+    pins = node.schedule().pins
     window_ms = int(1000 * (config.window_s or 0))
     expired: set[str] = set()
     for (key, volume_id), (writer, own) in _by_identity(listing, config.cluster).items():
@@ -73,7 +72,7 @@ def catch_up(node: Node, project: str) -> list[str]:
     """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current."""
     if not node.config_file.exists() or not node.config().window_s:
         return []
-    pins = read_pins(node.schedule())
+    pins = node.schedule().pins
     statuses = node.statuses()
     own = {key: status.continuity for key, status in statuses.items() if key.partition("/")[0] == project}
     own = {key: continuity for key, continuity in own.items() if key in pins and pins[key].host == node.name}

@@ -13,7 +13,7 @@ import msgspec
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
@@ -23,12 +23,11 @@ from manor.deployment.execute.ingress_changes import CONFIRMED_WITHIN_S, wait_fo
 from manor.deployment.execute.updates import send_action
 from manor.deployment.node_features import require_feature
 from manor.deployment.queries import ENABLE, fetch_default_sandbox
-from manor.deployment.services import schedule_of
 from manor.features import Feature
 from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
 from manor.model.allowances import Allowances
-from manor.model.allowed_domains import ALLOW_DOMAIN, is_exact_domain, read_allowed_domains
+from manor.model.allowed_domains import ALLOW_DOMAIN, is_exact_domain
 from manor.model.responses import NodeInfo
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
@@ -200,18 +199,18 @@ def _revoke_domains(context: Context) -> None:
 
 
 def _domain_revoked(domain: str, snapshot: ClusterSnapshot) -> Outcome[None]:
-    return Waiting(f"a schedule without {domain}") if domain in read_allowed_domains(snapshot.schedule) else Done(None)
+    return Waiting(f"a schedule without {domain}") if domain in snapshot.schedule.allowed_domains else Done(None)
 
 
 def _current_domains(context: Context) -> dict[str, str]:
     """Return the project of each allowed domain, from a node that has a leader."""
-    return context.connection.wait(lambda snapshot: Done(read_allowed_domains(snapshot.schedule)), within_s=0)
+    return context.connection.wait(lambda snapshot: Done(snapshot.schedule.allowed_domains), within_s=0)
 
 
 def _known_domains(context: Context) -> dict[str, str]:
     """Return the project of each allowed domain, as the node last heard. A listing must work without a leader."""
     try:
-        return read_allowed_domains(schedule_of(context.agent.get("/v1/schedule")))
+        return fetch_schedule(context.agent).allowed_domains
     except Refused as error:
         if error.status != 404:
             raise

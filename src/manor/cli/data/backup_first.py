@@ -6,16 +6,14 @@ from collections.abc import Iterable
 
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
-from manor.model.schedule_parts import role_part
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
-from manor.volumes.pin import excluded_volumes
 
 
 def require_backups(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     """Raise ManorError if a volume's node cannot be reached as root, or takes no backups."""
-    excluded = excluded_volumes(transfer.schedule())
+    excluded = transfer.schedule().excluded_volumes
     for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
         if not BackupNodes(transfer).call(host, Request(operation="status")).id:
             raise ManorError(f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`")
@@ -37,6 +35,6 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
 def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:
     """Return the roles' existing volumes, each with its node."""
     schedule = transfer.schedule()
-    sandboxes = {role_part(schedule, role).sandbox for role in roles}
+    sandboxes = {schedule.role(role).sandbox for role in roles}
     pins = sorted(transfer.pins().items())
     return {key: pin.host for key, pin in pins if pin.exists and key.partition("/")[0] in sandboxes}

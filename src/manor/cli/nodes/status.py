@@ -27,6 +27,7 @@ from manor.model.health import usage
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
+from manor.model.schedule_parts import Schedule
 from manor.model.views.backup_notices import backup_notices
 from manor.provision.clusters import Host
 
@@ -138,7 +139,7 @@ def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[st
         nodes=msgspec.convert(nodes, dict[str, NodeInfo]),
         roles=msgspec.convert(roles, dict[str, RoleInfo]),
         from_leader=True,
-        schedule={},
+        schedule=Schedule(),
     )
     return (problem.message for problem in find_problems(snapshot) if problem.kind != "data_missing")
 

@@ -27,10 +27,10 @@ from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
 from manor.deployment.execute.updates import send_action
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.responses import RoleInfo
-from manor.model.schedule_parts import ScheduleData, role_part, role_parts, sandbox_of
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
@@ -148,11 +148,11 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
     A role may share its sandbox with others, whose unused volumes look like its own.
     """
     project = context.project.name
-    sandbox = sandbox_of(view.schedule, project)
-    others = [name for name, role in role_parts(view.schedule).items() if name != project and role.sandbox == sandbox]
+    sandbox = view.schedule.sandbox_of(project)
+    others = [name for name, role in view.schedule.roles.items() if name != project and role.sandbox == sandbox]
     if others:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
-    recorded = fetch_external_volumes(context.agent, project, role_part(view.schedule, project))
+    recorded = fetch_external_volumes(context.agent, project, view.schedule.role(project))
     kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
     names = sorted(fetch_inventory(_access(context)).volumes)
     return [name for name in names if name.startswith(f"{sandbox}/") and name not in kept]
@@ -183,8 +183,8 @@ def remove_project(
     warn_of_silent_nodes(connection, [role], _warn)
 
 
-def _is_removed(schedule: ScheduleData, project: str) -> bool:
-    state = role_state(schedule, project)
+def _is_removed(schedule: Schedule, project: str) -> bool:
+    state = schedule.state_of(project)
     return state is not None and state.removed is not None
 
 

@@ -15,7 +15,6 @@ from manor.deployment.release import BuiltRelease
 from manor.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
 from manor.deployment.runs.setup_release import restrict_release, started_services, wait_for_jobs
 from manor.deployment.services import ClusterView, manual_counts
-from manor.model.schedule_parts import role_parts
 
 
 class _DeployedMeanwhile(Exception):
@@ -30,7 +29,7 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     specs = local.spec.services
     if service not in specs:
         raise ManorError(f"`{local.name}` has no service `{service}`; it has {', '.join(specs) or 'none'}")
-    role = role_parts(view.schedule).get(local.name)
+    role = view.schedule.roles.get(local.name)
     if role is not None and role.declared_by != "release":
         raise ManorError(f"roles.yaml declares `{local.name}`, so it can only start as a whole; run `manor deploy`")
     profiles = {*context.project.profiles, *specs[service].profiles}

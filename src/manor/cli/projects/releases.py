@@ -10,7 +10,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.verdict import fetch_releases
 from manor.config.errors import ManorError, shortened, visible
 from manor.deployment.queries import fetch_origins
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.model.verdict import Verdict
 from manor.model.views.releases import ReleaseInfo, list_releases
 
@@ -74,7 +74,7 @@ def _fetch(context: Context) -> list[ReleaseInfo]:
     origins = fetch_origins(context.agent, project)
     unknown = "times and commits" if origins is None else "changes and verdicts"
     context.warn(f"the nodes are too old to tell {unknown}; upgrade them with `manor setup`")
-    return list_releases(role, role_state(view.schedule, project), origins or {})
+    return list_releases(role, view.schedule.state_of(project), origins or {})
 
 
 def _run(context: Context) -> None:

@@ -29,8 +29,6 @@ from manor.deployment.runs.one_off import deployed_setup, per_node_volumes, plan
 from manor.deployment.runs.setup_release import wait_for_pins
 from manor.deployment.services import ClusterView
 from manor.model.role_state import Setup
-from manor.model.schedule import found_at
-from manor.model.schedule_parts import role_parts, sandbox_of
 from manor.model.views.runs import run_name
 from manor.shell import shell_script
 
@@ -179,30 +177,25 @@ def _names_a_role(context: Context, view: ClusterView) -> bool:
     """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
     name = context.options.service
     words = context.options.words
-    if not words or name not in role_parts(view.schedule) or context.project.chosen_name not in (None, name):
+    if not words or name not in view.schedule.roles or context.project.chosen_name not in (None, name):
         return False
     project, services = context.project.local_services() or (None, [])
     if name in services and project == name and (name not in view.projects or view.is_setup_only(name)):
         return False
     if project is None or not (name in services or deployed_setup(view, project, name)):
         return True
-    return project == name and any(words[0] in _commands(view, node, name) for node in view.nodes)
-
-
-def _commands(view: ClusterView, node: str, role: str) -> list[str]:
-    commands = found_at(view.schedule, "nodes", node, "roles", role, "commands")
-    return list(commands) if isinstance(commands, dict) else []
+    return project == name and any(words[0] in view.schedule.commands_on(node, name) for node in view.nodes)
 
 
 def _run_declared_command(context: Context, view: ClusterView, role: str, words: Sequence[str]) -> int:
     hosts = reachable_hosts(context)
-    node = next((node for node in hosts if words[0] in _commands(view, node, role)), None)
+    node = next((node for node in hosts if words[0] in view.schedule.commands_on(node, role)), None)
     if node is None and deployed_setup(view, role, words[0]) is not None:
         raise ManorError(f"`{role}` has no command `{words[0]}` scheduled; run that service as {role}/{words[0]}")
     if node is None:
-        known = sorted({command for node in hosts for command in _commands(view, node, role)})
+        known = sorted({command for node in hosts for command in view.schedule.commands_on(node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
-    sandbox = sandbox_of(view.schedule, role)
+    sandbox = view.schedule.sandbox_of(role)
     if not tracks_runs(view, node):
         return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
     flags = [] if context.options.detach else ["--tee"]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 import subprocess
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import (
@@ -17,10 +17,9 @@ from manor.cli.services.containers import (
     reachable_hosts,
     script_command,
 )
+from manor.client.snapshot import fetch_schedule
 from manor.config.errors import ManorError, NotFound
-from manor.deployment.services import schedule_of
-from manor.model.schedule import count_of, entries
-from manor.model.schedule_parts import sandbox_of
+from manor.model.schedule_parts import Schedule
 from manor.shell import shell_script
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
@@ -50,7 +49,7 @@ def instance_command(
     """Choose an instance. Returns a function from a command in it to the local command that runs that."""
     options = context.options
     hosts = reachable_hosts(context)
-    schedule = schedule_of(context.agent.get("/v1/schedule"))
+    schedule = fetch_schedule(context.agent)
     reachable = [name for name in hosts if options.node in (None, name)]
     node, instances = choose_instances(schedule, *context.project.service(service, schedule), reachable, options.index)
     script = REQUIRE_NEW_NODE + shell_script("exec") if flags else shell_script("exec")
@@ -60,20 +59,19 @@ def instance_command(
 
 
 def choose_instances(
-    schedule: Mapping[str, Any], role: str, daemon: str, nodes: Collection[str], index: int | None
+    schedule: Schedule, role: str, daemon: str, nodes: Collection[str], index: int | None
 ) -> tuple[str, list[str]]:
     """Pick one of `nodes`, preferably with a ready instance. Returns it and the service's instance names there."""
-    sandbox = sandbox_of(schedule, role)
+    sandbox = schedule.sandbox_of(role)
     placed: dict[str, list[str]] = {}
-    for own_role, node, name, entry in entries(schedule):
-        if (own_role, entry.get("daemon") or name) == (role, daemon):
-            for number in range(count_of(entry)):
+    for placement in schedule.placements:
+        if (placement.role, placement.daemon) == (role, daemon):
+            for number in range(placement.count):
                 if index in (None, number):
-                    placed.setdefault(node, []).append(f"{sandbox}/{name}.{number}")
+                    placed.setdefault(placement.host, []).append(f"{sandbox}/{placement.process}.{number}")
     if not placed:
         raise NotFound(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
-    endpoints = schedule.get("instances", {}).get(role, {}).get(daemon, ())
-    ready = {endpoint.get("node") for endpoint in endpoints if endpoint.get("ready")}
+    ready = schedule.ready_hosts(role, daemon)
     chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
     if chosen is None:
         raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")

@@ -23,17 +23,16 @@ from manor.cli.develop.local import add_local_option, local_run, local_services,
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
-from manor.deployment.services import schedule_of
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
 from manor.model.responses import Status
-from manor.model.schedule import entries
 
 POLL_INTERVAL_S: Final = 0.5
 DEFAULT_LINES: Final = 100
@@ -385,8 +384,8 @@ def _describe_unknown(selection: ProjectSelection, agent: Client, name: str) -> 
     if project != name and services:
         return f"`{name}` is neither a deployed project nor a service of `{project}`, which has {', '.join(services)}"
     with contextlib.suppress(ManorError):  # it is only a hint
-        placed = entries(schedule_of(agent.get("/v1/schedule")))
-        owners = sorted({role for role, _, key, entry in placed if (entry.get("daemon") or key) == name})
+        placements = fetch_schedule(agent).placements
+        owners = sorted({placement.role for placement in placements if placement.daemon == name})
         if owners:
             commands = " or ".join(f"`manor logs {owner}/{name}`" for owner in owners)
             return f"`{name}` is a service, so name its project too: {commands}"

@@ -15,7 +15,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.deployment.runs.one_off import per_node_volumes
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.role_state import Setup
 from manor.model.views.runs import RunInfo
@@ -119,7 +119,7 @@ def stop_late_runs(context: Context, project: str, jobs: Sequence[str], stopped:
     known = {run.name for run in stopped}
 
     def stop_and_check(snapshot: ClusterSnapshot) -> Outcome[None]:
-        state = role_state(snapshot.schedule, project)
+        state = snapshot.schedule.state_of(project)
         left = [run for run in (state.runs.values() if state else ()) if run.command in jobs and not run.abandoned]
         if not left:
             return Done(None)

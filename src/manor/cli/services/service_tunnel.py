@@ -15,8 +15,8 @@ from manor.cli.runner import Command, Context, Parser
 from manor.cli.services import port_relay
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
 from manor.cli.services.exec import choose_instances
+from manor.client.snapshot import fetch_schedule
 from manor.config.errors import ManorError
-from manor.deployment.services import schedule_of
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed, RootRefused
 from manor.shell import shell_script
@@ -52,7 +52,7 @@ class _Target:
         self._agent = context.agent
         self._hosts = reachable_hosts(context)
         name, self.port = context.options.target
-        self.project, self.service = context.project.service(name, schedule_of(self._agent.get("/v1/schedule")))
+        self.project, self.service = context.project.service(name, fetch_schedule(self._agent))
 
     def __str__(self) -> str:
         return f"{self.project}/{self.service}:{self.port}"
@@ -72,10 +72,10 @@ class _Target:
 
     def _choose(self) -> tuple[Host, list[str]]:
         """Return a node, and the script's arguments there."""
-        envelope = self._agent.get("/v1/schedule")
+        schedule = fetch_schedule(self._agent)
         options = self._context.options
         nodes = [name for name in self._hosts if options.node in (None, name)]
-        node, instances = choose_instances(schedule_of(envelope), self.project, self.service, nodes, options.index)
+        node, instances = choose_instances(schedule, self.project, self.service, nodes, options.index)
         return self._hosts[node], [" ".join(instances), inspect.getsource(port_relay), str(self.port)]
 
 

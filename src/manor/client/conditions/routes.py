@@ -20,11 +20,11 @@ from manor.client.wait import Done, Outcome, Waiting
 from manor.features import Feature, has_feature
 from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.route_options import RouteOptions
-from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
-from manor.model.schedule_parts import ScheduleData, network_part
+from manor.model.schedule_parts import Schedule
 
 
 class RouteReport(msgspec.Struct):
@@ -91,9 +91,9 @@ class RoutesServed:
         return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
 
 
-def _survey(routes: Sequence[Route], schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> _Survey:
+def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> _Survey:
     survey = _Survey()
-    scheduled = scheduled_routes(schedule)
+    scheduled = schedule.routes
     granted = {(route.service, str(route)): route for route in scheduled}
     alive = {name: node.report for name, node in nodes.items() if node.state == "alive"}
     reports = {name: report for name, report in alive.items() if _has_ingress(report)}
@@ -105,7 +105,7 @@ def _survey(routes: Sequence[Route], schedule: ScheduleData, nodes: Mapping[str,
         if own is None or (own.options or RouteOptions()) != (route.options or RouteOptions()):
             survey.is_schedule_behind = True
         if own is None:  # another project may have taken it since the check before the deployment
-            reason = network_part(schedule).errors.get(route.service) or "the schedule does not have it"
+            reason = schedule.network.errors.get(route.service) or "the schedule does not have it"
             survey.unscheduled[index] = f"{reason}; see `manor status`"
         elif not reports:
             survey.unscheduled[index] = "no live node has the label that `ingress` in verwalter.yaml names"

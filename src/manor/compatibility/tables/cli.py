@@ -211,4 +211,11 @@ CHANGES = Changes(
         "cli.project:ProjectSelection",
         "cli.runner:Command",
     ],
+    forms={
+        "cli.project:ProjectSelection.service": {
+            "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
+        },
+        "cli.project:resolve_service": {"schedule": "compatibility.retired.schedule_readers:as_optional_schedule"},
+        "cli.services.exec:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
 )

@@ -178,6 +178,9 @@ CHANGES = Changes(
         "deployment.session:Session": {"agent": "connection"},
     },
     forms={
+        "deployment.plan.review:describe_manual_counts": {
+            "schedule": "compatibility.retired.schedule_readers:as_schedule"
+        },
         "deployment.session:Session": {"connection": "compatibility.retired.deployment.session:as_connection"},
     },
     members={

@@ -25,6 +25,10 @@ CHANGES = Changes(
         "model.rules": {"this": "role"},
     },
     forms={
+        "model.health.port_warnings:port_warnings": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.health.snapshot:HealthSnapshot": {
+            "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
+        },
         "model.ingress.routes:sandbox_problem": {"sandbox": "compatibility.retired.sandboxes:as_allowances"},
         "model.rules.nodes:Node": {
             "commands": "compatibility.retired.report_documents:commands",
@@ -39,9 +43,27 @@ CHANGES = Changes(
             "volume_operations": "compatibility.retired.report_documents:volume_operations",
         },
         "model.rules.role:RoleRound.is_on_probation": {"instance": "compatibility.retired.report_documents:instance"},
+        "model.views.compose:is_compose_project": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.cutover:find_cutovers": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.listings:describe_nodes": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.listings:describe_roles": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.listings:list_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.migrations:describe_pending": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.migrations:migration_warnings": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.migrations:pending_jobs": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.migrations:release_of_data": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.overview:list_projects": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.overview:project_names": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.services:ClusterServices": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.services:manual_counts": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.storage:describe_storage": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.volumes:deployed_mounts": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.volumes:take_inventory": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.volumes:users_of": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
     members={
         "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",
+        "model.health.snapshot:HealthSnapshot.state_time": "compatibility.retired.schedule_readers:state_time",
     },
     dataclasses=[
         "model.health.instance_history:Track",

@@ -24,4 +24,7 @@ CHANGES = Changes(
     members={
         "provision.clusters:Cluster.another_agent": "compatibility.retired.unused.provision:another_agent",
     },
+    forms={
+        "provision.forgetting:view_of": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
 )

@@ -184,4 +184,19 @@ CHANGES = Changes(
     keywords={
         "verwalter.scheduler.roles": {"this": "role"},
     },
+    forms={
+        "verwalter.api.listeners:ListenerHandlers": {
+            "schedule": "compatibility.retired.schedule_readers:as_schedule_source"
+        },
+        "verwalter.api.projects:ProjectHandlers": {
+            "schedule": "compatibility.retired.schedule_readers:as_schedule_source"
+        },
+        "verwalter.api.redacted_responses:redacting": {
+            "schedule": "compatibility.retired.schedule_readers:as_schedule_source"
+        },
+        "verwalter.api.volume_sizes:VolumeSizes": {
+            "schedule": "compatibility.retired.schedule_readers:as_schedule_source"
+        },
+        "verwalter.ingress.publisher:version_label": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
 )

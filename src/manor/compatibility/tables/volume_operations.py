@@ -10,4 +10,7 @@ CHANGES = Changes(
         "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
         "volume_operations.remove:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",
     },
+    forms={
+        "volume_operations.usage:check_mounted": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
 )

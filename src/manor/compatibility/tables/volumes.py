@@ -5,6 +5,7 @@ from manor.compatibility.changes import Changes
 CHANGES = Changes(
     names={
         "volumes.operation:Stage": "Milestone",
+        "volumes.path_volumes:deployed_mounts": "model.views.volumes:deployed_mounts",
         "volumes.policy.failover:Failover": "verwalter.scheduler.roles.replication_round:Failover",
         "volumes.policy.replication:ReplicationStages": "verwalter.scheduler.roles.replication_round:ReplicationStages",
     },

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
 from manor.config.errors import ManorError, visible
@@ -23,10 +23,9 @@ from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes
 from manor.deployment.plan.goal import DATA_IN_PLACE, Goal
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView, ServiceStatus, schedule_of
+from manor.deployment.services import ClusterView, ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
-from manor.model.schedule_parts import role_parts
 
 
 def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
@@ -115,7 +114,7 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
     if not projects:
         return
     agent = session.connection.agent
-    scheduled = role_parts(schedule_of(retry(lambda: agent.get("/v1/schedule"), session.note, agent)))
+    scheduled = retry(lambda: fetch_schedule(agent), session.note, agent).roles
     parts = [part for name, part in scheduled.items() if name in projects]
     keys = [f"{part.sandbox}/{name}" for part in parts for name in part.volume_options]
     if not keys:

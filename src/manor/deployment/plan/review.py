@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
 
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
@@ -12,10 +11,10 @@ from manor.deployment.plan.release_diff import describe_uploads
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Plan
 from manor.deployment.question import OnHazard, choose_reaction, confirm_hazards
-from manor.deployment.services import manual_counts, role_state
+from manor.deployment.services import manual_counts
 from manor.deployment.session import Session
 from manor.http.client import Client
-from manor.model.schedule_parts import role_part
+from manor.model.schedule_parts import Schedule
 
 
 def review_plans(
@@ -71,7 +70,7 @@ def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -
 
 
 def describe_manual_counts(
-    schedule: Mapping[str, Any], project: str, services: set[str], jobs: set[str] | None = None
+    schedule: Schedule, project: str, services: set[str], jobs: set[str] | None = None
 ) -> Iterator[str]:
     """Yield a warning for each count that was set by hand, and so overrides the file, and for each paused schedule."""
     for service, override in manual_counts(schedule, project).items():
@@ -80,12 +79,12 @@ def describe_manual_counts(
             what = f"was scaled to {override.count} {by}" if override.count else f"was stopped {by}"
             undo = f"manor scale -p {project} {service}=auto"
             yield f"warning: {service} {what}, which overrides the file; `{undo}` returns to the file's count"
-    state = role_state(schedule, project)
+    state = schedule.state_of(project)
     if state is None:
         return
     for job in state.cron:
         if jobs is not None and job not in jobs:  # the deployment removes it
             continue
-        scheduled = role_part(schedule, project).jobs.get(job)
+        scheduled = schedule.role(project).jobs.get(job)
         if state.pause_of(job) and scheduled is not None and scheduled.schedule:
             yield f"warning: the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"

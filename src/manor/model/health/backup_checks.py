@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Problem
-from manor.volumes.pin import excluded_volumes, read_pins
 
 
 def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -14,8 +13,8 @@ def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
     expected_since = max((report.backups.expected_since for report in reports if report.backups), default=0)
     if not expected_since or snapshot.schedule is None:
         return
-    excluded = excluded_volumes(snapshot.schedule)
-    for key, pin in read_pins(snapshot.schedule).items():
+    excluded = snapshot.schedule.excluded_volumes
+    for key, pin in snapshot.schedule.pins.items():
         if not pin.has_existed or key in excluded or _judges_itself(snapshot.nodes.get(pin.host)):
             continue
         if (pin.began_at if pin.off_site is None else pin.off_site.ts) < expected_since:

@@ -59,7 +59,7 @@ def check_cluster(snapshot: HealthSnapshot) -> Iterator[Problem]:
             command=("manor", "doctor"),
         )
     if dead := _in_state(snapshot, "dead"):
-        died = filter(None, (snapshot.state_time("_cluster", "died", host) for host in dead))
+        died = filter(None, (snapshot.scheduled.cluster.died.get(host) for host in dead))
         remedy = "Start the machine or repair its network, and it rejoins by itself."
         if snapshot.from_leader:
             remedy += f" Only if it is gone for good, run `manor node forget {dead[0]}`."
@@ -109,7 +109,7 @@ def _awaiting_schedule(snapshot: HealthSnapshot) -> Iterator[Problem]:
         for name, instance in (report.instances or {}).items() if report is not None else ():
             if instance.awaits_schedule and snapshot.now - instance.since >= grace_ms:
                 held[host].append(instance.since)
-                if may_start(snapshot.schedule or {}, host, name, writes_to_host=bool(instance.writes_to_host)):
+                if may_start(snapshot.scheduled, host, name, writes_to_host=bool(instance.writes_to_host)):
                     startable.add(host)
     if held:
         remedy = "They start by themselves then. Start them now only if no other node has taken over their volumes."
@@ -158,7 +158,7 @@ def _liveness(snapshot: HealthSnapshot) -> Iterator[Problem]:
             command=("manor", "doctor"),
         )
     if hosts := _in_state(snapshot, "unmanaged"):
-        startable = [host for host in hosts if has_startable_data(snapshot.schedule or {}, host)]
+        startable = [host for host in hosts if has_startable_data(snapshot.scheduled, host)]
         override = f", or for `manor node start-services {startable[0]}`" if startable else ""
         yield snapshot.problem(
             Kind.NODE_UNMANAGED,
@@ -227,7 +227,9 @@ def _resources(snapshot: HealthSnapshot) -> Iterator[Problem]:
 def _drained(snapshot: HealthSnapshot) -> Iterator[Problem]:
     overdue = {}
     for host in _in_state(snapshot, "alive"):
-        mode, since = snapshot.nodes[host].mode, snapshot.state_time("_cluster", "modes", host, "ts")
+        mode = snapshot.nodes[host].mode
+        stored = snapshot.scheduled.cluster.modes.get(host)
+        since = None if stored is None else stored.ts
         is_open_ended = mode.mode == "drain" or (mode.mode == "maintenance" and mode.until is None)
         if is_open_ended and since is not None and snapshot.now - since >= DRAINED_MS:
             overdue[host] = since

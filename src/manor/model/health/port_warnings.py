@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Set
 
-from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
-from manor.model.schedule_parts import ScheduleData, ServiceBackend, ServicePart, network_part
+from manor.model.schedule_parts import Schedule, ServiceBackend, ServicePart
 
 
 def port_warnings(
-    routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: ScheduleData
+    routes: Iterable[Route], reports: Mapping[str, NodeReport | None], schedule: Schedule
 ) -> Iterator[str]:
     """Yield the warnings for some routes. `reports` are those of the live nodes with an ingress."""
-    has_domains = any(route.domain for route in scheduled_routes(schedule))
+    has_domains = any(route.domain for route in schedule.routes)
     for route in routes:
         is_shared = route.is_http and has_domains  # port 80 then serves other projects too
         if route.domain is None and not route.loopback and not is_shared:
@@ -24,9 +24,9 @@ def port_warnings(
             yield from _hidden_addresses(route, reports.keys(), schedule, is_shared=is_shared)
 
 
-def _hidden_addresses(route: Route, nodes: Set[str], schedule: ScheduleData, *, is_shared: bool) -> Iterator[str]:
+def _hidden_addresses(route: Route, nodes: Set[str], schedule: Schedule, *, is_shared: bool) -> Iterator[str]:
     subject = f"{route.service}: despite `mode: host`, {route}"
-    backends = network_part(schedule).services.get(route.service, ServicePart()).backends
+    backends = schedule.network.services.get(route.service, ServicePart()).backends
     without_instance = [node for node in nodes if not backends.get(node, ServiceBackend()).entries]
     if is_shared:
         yield f"{subject} goes through the ingress, which serves domains; the client's address is in X-Forwarded-For"

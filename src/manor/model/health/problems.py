@@ -17,7 +17,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.storage_checks import check_storage
 from manor.model.health.traffic_checks import check_traffic
 from manor.model.health.volume_checks import check_volumes
-from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.ingress.routes import Route
 from manor.model.responses import Kind, Problem
 
 _ORDER: Final = {kind.value: place for place, kind in enumerate(Kind)}
@@ -47,7 +47,7 @@ def find_problems(snapshot: HealthSnapshot, previous: Iterable[Problem] = ()) ->
         for problem in found
     ]
     if any(problem.role for problem in found):
-        routes = scheduled_routes(snapshot.schedule)
+        routes = snapshot.scheduled.routes
         found = [replace(problem, domains=_domains(problem, routes)) for problem in found]
     return sorted(
         found,

@@ -10,11 +10,10 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
-from manor.model.schedule import found_at
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 
 START_GRACE_MS: Final = 30_000
 STUCK_AFTER_MS: Final = 600_000
@@ -44,13 +43,13 @@ def check_roles(snapshot: HealthSnapshot) -> Iterator[Problem]:
 
 
 def _explain_command(snapshot: HealthSnapshot, name: str) -> Sequence[str]:
-    if is_compose_project(snapshot.schedule, name):
+    if is_compose_project(snapshot.scheduled, name):
         return "manor", "ps", "-p", name
     return "verwalter-ctl", "explain", name
 
 
 def logs_command(snapshot: HealthSnapshot, name: str, *services: str) -> Sequence[str]:
-    if is_compose_project(snapshot.schedule, name):
+    if is_compose_project(snapshot.scheduled, name):
         return "manor", "logs", "-p", name, *services
     return "manor", "logs", name
 
@@ -103,7 +102,7 @@ def _rendering(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[
     if errors:
         remedy = "Fix the template, sandbox or release; the node retries by itself."
         command: Sequence[str] = ("verwalter-ctl", "deployments", name, "--node", min(errors))
-        if is_compose_project(snapshot.schedule, name):
+        if is_compose_project(snapshot.scheduled, name):
             remedy, command = "Fix what the error names, on the node or in the Compose file; the node retries.", ()
         yield snapshot.problem(
             Kind.RENDER_FAILED,
@@ -218,9 +217,9 @@ def _placement_remedy(snapshot: HealthSnapshot, role: str) -> tuple[str, Sequenc
     if unmanaged:
         return f"On {name_nodes(unmanaged)}, run `systemctl start verwalter`.", ("manor", "doctor")
     remedy = "Add or activate a node, or relax the daemon's `placement` or `resources`."
-    if is_compose_project(snapshot.schedule, role):
+    if is_compose_project(snapshot.scheduled, role):
         remedy = "Add or activate a node, or relax the service's `deploy.placement` or `deploy.resources`."
-        if found_at(snapshot.schedule, "state", role, "update") is not None:
+        if snapshot.scheduled.partial_state_of(role).update is not None:
             remedy += " With `order: stop-first`, an update needs no room for an extra instance."
     return remedy, _explain_command(snapshot, role)
 
@@ -229,7 +228,7 @@ def _volume_remedy(snapshot: HealthSnapshot, waits: Sequence[VolumeWait]) -> tup
     first = waits[0]
     sentences = [VOLUME_REMEDIES[first.cause].format(node=first.node)]
     command: Sequence[str] = ("manor", "volumes")
-    if first.cause == "node_dead" and has_startable_data(snapshot.schedule or {}, first.node or ""):
+    if first.cause == "node_dead" and has_startable_data(snapshot.scheduled, first.node or ""):
         sentences.append(f"If it has booted but stays cut off, use `manor node start-services {first.node}`.")
     if first.cause in ("node_dead", "gone"):
         lost = _lost_volumes(snapshot, first)
@@ -248,7 +247,7 @@ def _lost_volumes(snapshot: HealthSnapshot, wait: VolumeWait) -> dict[str, Volum
     """Return the awaited volume by name, and the sandbox's others that are only on the same dead node."""
     prefix = wait.volume.partition("/")[0] + "/"
     lost = {}
-    for key, pin in sorted(read_pins(snapshot.schedule).items()):
+    for key, pin in sorted(snapshot.scheduled.pins.items()):
         is_on_dead_node = wait.cause == "node_dead" and pin.host == wait.node and not pin.is_movable
         if key == wait.volume or (key.startswith(prefix) and is_on_dead_node):
             lost[key.removeprefix(prefix)] = pin
@@ -284,14 +283,16 @@ def _rolled_back(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterato
     if update is not None and update.phase is not Phase.REVERTING and update.rollback is True:
         under_way = update.from_
     version = next(iter(role.versions), "")  # the best guess without the scheduler's state
-    if (updated_at := snapshot.state_time(name, "version_ts")) is not None:
-        if role.verdict is not None and snapshot.state_time(name, "watch", "returned_ts") == updated_at:
+    state = snapshot.scheduled.partial_state_of(name)
+    failed_at = {failed: failure.ts for failed, failure in state.failed.items()}
+    if updated_at := state.version_ts:
+        if role.verdict is not None and state.watch is not None and state.watch.returned_ts == updated_at:
             updated_at = role.verdict.since  # the latest update was the rollback itself
-        times = ((snapshot.state_time(name, "failed", failed, "ts") or 0, failed) for failed in role.failed_versions)
+        times = ((failed_at.get(failed, 0), failed) for failed in role.failed_versions)
         version = max([(updated_at, ""), *times])[1]
     version = under_way or version
     failure = role.failed_versions.get(version)
-    is_dismissed = _is_dismissed(snapshot, name, snapshot.state_time(name, "failed", version, "ts"))
+    is_dismissed = _is_dismissed(snapshot, name, failed_at.get(version))
     if failure is not None and not failure.manual and not is_dismissed:
         remedy = "Find the cause in its output, then deploy a fixed release, or the running one again."
         command = logs_command(snapshot, name)
@@ -304,29 +305,31 @@ def _rolled_back(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterato
             f"{version} {'is being' if under_way else 'was'} rolled back: {failure.reason}",
             role=name,
             subject=version,
-            since=snapshot.state_time(name, "failed", version, "ts"),
+            since=failed_at.get(version),
             remedy=remedy,
             command=command,
         )
 
 
 def _is_dismissed(snapshot: HealthSnapshot, name: str, failed_at: int | None) -> bool:
-    return failed_at is not None and failed_at <= (snapshot.state_time(name, "dismissed_ts") or 0)
+    return failed_at is not None and failed_at <= snapshot.scheduled.partial_state_of(name).dismissed_ts
 
 
 def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
     update = role.update
+    state = snapshot.scheduled.partial_state_of(name)
+    stored = state.update
     if update is None:
         # Without instances, a first version waits for its migration or for another role.
-        since = snapshot.state_time(name, "version_ts")
+        since = state.version_ts or None
         if not role.waits_for or role.wanted or since is None or snapshot.now - since < STUCK_AFTER_MS:
             return
         message = f"{role.version} has not started: it waits for {role.waits_for}"
     elif update.is_paused_by_failure:
-        since = snapshot.state_time(name, "update", "paused_ts")
+        since = None if stored is None else stored.paused_ts
         message = f"the update to {update.to} was paused: {update.reason}"
     else:
-        steps = (snapshot.state_time(name, "update", key) for key in ("started_ts", "step_ts", "goal_ts"))
+        steps = () if stored is None else (stored.started_ts, stored.step_ts, stored.goal_ts)
         since = max(filter(None, steps), default=snapshot.now)
         is_intended = update.paused or update.phase in (Phase.HOLDING, Phase.SWITCHED)
         if is_intended or snapshot.now - since < STUCK_AFTER_MS:
@@ -421,5 +424,5 @@ def _waiting_job(snapshot: HealthSnapshot, name: str, command: str, node: str) -
 
 def _is_removed(snapshot: HealthSnapshot, name: str, command: str) -> bool:
     """Return whether the built-in scheduler no longer has the job or its role. Nodes go on reporting the last run."""
-    is_built_in = found_at(snapshot.schedule, "state", name, "slots") is not None
-    return is_built_in and found_at(snapshot.schedule, "roles", name, "jobs", command) is None
+    is_built_in = bool(snapshot.scheduled.partial_state_of(name).version)
+    return is_built_in and command not in snapshot.scheduled.role(name).jobs

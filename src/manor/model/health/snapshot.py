@@ -10,8 +10,7 @@ import msgspec
 from manor.model.health.instance_history import History
 from manor.model.health.usage import Usage
 from manor.model.responses import CertificateInfo, InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Severity, Status
-from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 
 
 class HealthSnapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -19,7 +18,7 @@ class HealthSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     status: Status
     nodes: Mapping[str, NodeInfo]
     from_leader: bool  # otherwise `nodes` lacks the reports, and says little about who is alive
-    schedule: ScheduleData | None  # None before the first one
+    schedule: Schedule | None  # None before the first one
     roles: Mapping[str, RoleInfo]
     instances: Sequence[InstanceInfo] = ()
     certificates: Sequence[CertificateInfo] = ()
@@ -30,10 +29,10 @@ class HealthSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     heard_clocks: frozenset[str] = frozenset()  # the ids whose offsets are from election packets, and so are current
     leader_skew_ms: int = 0  # for a follower: how far the leader's clock is ahead of the median
 
-    def state_time(self, *path: str) -> int | None:
-        """Return a timestamp from the built-in scheduler's state."""
-        value = found_at(self.schedule, "state", *path)
-        return value if isinstance(value, int) else None
+    @property
+    def scheduled(self) -> Schedule:
+        """The schedule, or an empty one."""
+        return self.schedule or Schedule()
 
     def problem(
         self,

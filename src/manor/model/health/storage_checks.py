@@ -20,7 +20,7 @@ _FULL_CRITICAL_PERCENT: Final = 95
 
 def check_storage(snapshot: HealthSnapshot) -> Iterator[Problem]:
     try:
-        storage = describe_storage(snapshot.schedule or {}, snapshot.nodes)
+        storage = describe_storage(snapshot.scheduled, snapshot.nodes)
     except msgspec.ValidationError:  # a custom scheduler's state
         return
     if storage.pool is not None:

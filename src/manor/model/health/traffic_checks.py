@@ -11,7 +11,6 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import EARLIER_OFFSET_S
 from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
-from manor.model.schedule import found_at
 
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
@@ -101,8 +100,8 @@ def _is_new(instance: InstanceInfo, now: int) -> bool:
 
 def _changed_behind(snapshot: HealthSnapshot, name: str, daemon: str) -> list[str]:
     """Return the dependencies of an unchanged daemon that the last watched release changed."""
-    changed = found_at(snapshot.schedule, "state", name, "watch", "changed_behind", daemon)
-    return changed if isinstance(changed, list) else []
+    watch = snapshot.scheduled.partial_state_of(name).watch
+    return [] if watch is None else watch.changed_behind.get(daemon, [])
 
 
 def _advise(role: RoleInfo, behind: list[str]) -> str:

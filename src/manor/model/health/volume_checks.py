@@ -10,7 +10,6 @@ import msgspec
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
-from manor.volumes.pin import read_pins
 
 
 def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -18,7 +17,7 @@ def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
     if not written:
         return
     try:
-        pins = read_pins(snapshot.schedule)
+        pins = snapshot.scheduled.pins
     except msgspec.ValidationError:  # a custom scheduler's state
         return
     for key in sorted(written.keys() & pins.keys()):

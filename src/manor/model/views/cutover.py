@@ -13,18 +13,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.delivery.project_section import PROJECT_KEY
-from manor.model.ingress.routes import scheduled_routes
 from manor.model.reports import NodeReport
 from manor.model.responses import Cutover, NodeInfo
 from manor.model.schedule import ENTRY_SUFFIX, found_at
-from manor.model.schedule_parts import NetworkPart, ScheduleData, ServicePart, network_part, role_parts
+from manor.model.schedule_parts import NetworkPart, Schedule, ServicePart
 
 _INSTANCE: Final = re.compile(rf"(?P<sandbox>[^/]+)/(?P<daemon>.+){ENTRY_SUFFIX}\.[0-9]+")
 
 
 def find_cutovers(
-    schedule: ScheduleData, nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
+    schedule: Schedule, nodes: Mapping[str, NodeInfo], scheduled: Container[tuple[str, str]]
 ) -> dict[str, Cutover]:
     """Return the unfinished cutovers, by role. `scheduled` has the node and name of each instance in the schedule."""
     live = {host: node for host, node in nodes.items() if node.state != "dead" and node.mode.mode != "maintenance"}
@@ -33,7 +31,7 @@ def find_cutovers(
     unreported = {host for host, report in reports.items() if report is None}
     if not running and not unreported:
         return {}
-    network = network_part(schedule)
+    network = schedule.network
     retired = {*_reported_retired(reports, scheduled), *_draining_on(network, unreported)}
     if network.generation is None or not (retired or running):
         return {}
@@ -41,28 +39,29 @@ def find_cutovers(
     awaited = sorted(host for host, report in behind.items() if report is None or _reports_generations(report))
     has_old_nodes = len(awaited) < len(behind)
     cutovers = {}
-    for role, part in role_parts(schedule).items():
+    for role, part in schedule.roles.items():
         daemons = [daemon for sandbox, daemon in retired if sandbox == (part.sandbox or role)]
         is_proxied = any(network.services.get(f"{role}/{name}", ServicePart()).request_ports for name in daemons)
         if daemons and (behind or is_proxied):
             cutovers[role] = Cutover(nodes=awaited, lingers=is_proxied or has_old_nodes)
         own = (daemon for sandbox, daemon in running if sandbox == role)
-        workers = sorted(daemon for daemon in own if _is_worker(schedule, network, role, daemon))
+        workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
         if workers:
             cutovers[role] = replace(cutovers.get(role, Cutover()), workers=workers)
     return cutovers
 
 
-def _is_worker(schedule: ScheduleData, network: NetworkPart, role: str, daemon: str) -> bool:
+def _is_worker(schedule: Schedule, role: str, daemon: str) -> bool:
     """Return whether it is a Compose service that is removed, listens nowhere, or has no route and no dependent."""
-    if found_at(schedule, "roles", role, "info", PROJECT_KEY, "name") != role:
+    project = schedule.project_of(role)
+    if project is None or project.name != role:
         return False
-    if not network.services.get(f"{role}/{daemon}", ServicePart()).listens:
+    if not schedule.network.services.get(f"{role}/{daemon}", ServicePart()).listens:
         return True
-    if any(route.service == f"{role}/{daemon}" for route in scheduled_routes(schedule)):
+    if any(route.service == f"{role}/{daemon}" for route in schedule.routes):
         return False
-    state = found_at(schedule, "state", role)
-    declared = found_at(state, "slots", str(found_at(state, "slot") or "a"), "declaration", "daemons")
+    state = schedule.partial_state_of(role)
+    declared = found_at(state.slots[state.slot].declaration, "daemons") if state.slot in state.slots else None
     others = declared.values() if isinstance(declared, Mapping) else ()
     return not any(daemon in (options or {}).get("after", ()) for options in others)
 

@@ -1,12 +1,8 @@
-"""Join a schedule with node reports into the API's typed views of nodes, instances and roles. Pure.
-
-A custom scheduler may write anything into a schedule, so a value of an unexpected type counts as absent.
-"""
+"""Join a schedule with node reports into the API's typed views of nodes, instances and roles. Pure."""
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
@@ -14,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.model import role_state
-from manor.model.documents import convert_leniently
 from manor.model.reports import Instance, Job, cannot_start
 from manor.model.responses import (
     CrashLoop,
@@ -27,15 +22,14 @@ from manor.model.responses import (
     RoleInfo,
     Update,
 )
-from manor.model.schedule import count_of, entries, found_at
-from manor.model.schedule_parts import ScheduleData as ScheduleData
+from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
 
 _JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
 
 
 def describe_nodes(
-    scheduler_nodes: Mapping[str, Any], schedule: ScheduleData, without: Collection[str] = ()
+    scheduler_nodes: Mapping[str, Any], schedule: Schedule, without: Collection[str] = ()
 ) -> dict[str, NodeInfo]:
     """Convert the `nodes` of the scheduler's input, and add the modes that operators have set.
 
@@ -48,35 +42,36 @@ def describe_nodes(
         node = msgspec.convert({**document, "errors": {}, "report": wanted}, NodeInfo)
         if node.report is not None:
             node = replace(node, errors=node.report.errors, instances=len(report.get("instances") or ()))
-        mode = found_at(schedule, "state", "_cluster", "modes", host)
-        if isinstance(mode, Mapping):
-            times = {"since": mode.get("ts"), "until": mode.get("until_ts")}
-            node = replace(node, mode=convert_leniently({**mode, **times}, NodeMode))
+        if (mode := schedule.cluster.modes.get(host)) is not None:
+            node = replace(
+                node, mode=NodeMode(mode=mode.mode, since=mode.ts, until=mode.until_ts, drained=mode.drained)
+            )
         nodes[host] = node
     return nodes
 
 
-def list_instances(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> list[InstanceInfo]:
+def list_instances(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> list[InstanceInfo]:
     """List every scheduled instance with the state that its node reports."""
     instances = []
-    for role, host, process, entry in entries(schedule):
-        part = (schedule.get("roles") or {}).get(role) or {}
-        sandbox, node = part.get("sandbox", role), nodes.get(host)
+    prefixes = {role: f"{schedule.sandbox_of(role)}/" for role in schedule.hosts if schedule.is_supervised(role)}
+    for placement in schedule.placements:
+        prefix = prefixes.get(placement.role, "")
+        node = nodes.get(placement.host)
         # Load balancers go on using an unmanaged node, so its last report stands. That of a silent node does not.
         report = node.report if node is not None and node.state in ("alive", "unmanaged") else None
-        for number in range(count_of(entry)):
+        for number in range(placement.count):
             instance = InstanceInfo(
-                name=f"{process}.{number}" if sandbox is None else f"{sandbox}/{process}.{number}",
-                role=role,
-                daemon=str(entry.get("daemon") or process),
-                process=process,
-                version=str(entry.get("version") or part.get("version") or ""),
-                node=host,
+                name=f"{prefix}{placement.process}.{number}",
+                role=placement.role,
+                daemon=placement.daemon,
+                process=placement.process,
+                version=placement.version,
+                node=placement.host,
                 state="unknown",
             )
             if report is None:
                 instances.append(instance)
-            elif sandbox is None or report.instances is None:  # nothing supervises it
+            elif not prefix or report.instances is None:  # nothing supervises it
                 instances.append(replace(instance, state="ready"))
             elif (reported := report.instances.get(instance.name)) is None:
                 instances.append(replace(instance, state="pending"))
@@ -116,19 +111,14 @@ def _state(reported: Instance) -> InstanceState:
 
 
 def describe_roles(
-    schedule: ScheduleData,
+    schedule: Schedule,
     nodes: Mapping[str, NodeInfo],
     instances: Iterable[InstanceInfo],
     orphaned: Iterable[str] = (),
 ) -> dict[str, RoleInfo]:
     """Summarise each role of the schedule, and the `orphaned` ones that have left it."""
-    parts = schedule.get("roles") or {}
-    hosts: dict[str, list[str]] = defaultdict(list)
-    for host, node in sorted((schedule.get("nodes") or {}).items()):
-        for name in node.get("roles") or ():
-            hosts[name].append(host)
-    first_versions = {name for name in parts if found_at(schedule, "state", name, "unproven") is True}
-    observed = {name: _Observed() for name in sorted({*parts, *orphaned, *hosts})}
+    first_versions = {name for name in schedule.roles if schedule.partial_state_of(name).unproven}
+    observed = {name: _Observed() for name in sorted({*schedule.roles, *orphaned, *schedule.hosts})}
     scheduled = set()
     for instance in instances:
         scheduled.add((instance.node, instance.name))
@@ -137,15 +127,15 @@ def describe_roles(
     cutovers = find_cutovers(schedule, nodes, scheduled)
     roles = {}
     for name, seen in observed.items():
-        role = _scheduled_role(parts.get(name) or {}, found_at(schedule, "state", name, "watch", "verdict"))
+        role = schedule.info_of(name)
         jobs = seen.jobs(role.jobs)
-        installed_at = found_at(schedule, "state", name, "version_ts")
-        if name in first_versions and isinstance(installed_at, int):
+        if name in first_versions:
+            installed_at = schedule.partial_state_of(name).version_ts
             jobs = {command: _without_earlier_failure(job, installed_at) for command, job in jobs.items()}
         roles[name] = replace(
             role,
-            nodes=hosts[name],
-            update=role.update and _with_phase(role.update, found_at(schedule, "state", name, "update")),
+            nodes=list(schedule.hosts.get(name, ())),
+            update=role.update and _with_phase(role.update, schedule.partial_state_of(name).update),
             wanted=seen.scheduled + sum(role.unplaced.values()),
             ready=seen.ready,
             completed=seen.completed,
@@ -236,18 +226,9 @@ def _add_reports(roles: Mapping[str, _Observed], nodes: Mapping[str, NodeInfo]) 
                 roles[role].add_run(match[1][len(role) + 1 :], id, job, host, is_node_alive=node.state == "alive")
 
 
-def _scheduled_role(part: Mapping[str, Any], verdict: object) -> RoleInfo:
-    info = {key: found_at(part, "info", key) for key in ("title", "error")}
-    version = None if part.get("version") is None else str(part["version"])
-    return convert_leniently({**part, **info, "version": version, "verdict": verdict}, RoleInfo)
-
-
-def _with_phase(update: Update, stored: object) -> Update:
+def _with_phase(update: Update, stored: role_state.Update | None) -> Update:
     """Add the phase, unless the stored state is a custom scheduler's."""
-    try:
-        return replace(update, reported_phase=msgspec.convert(stored, role_state.Update).phase.value)
-    except msgspec.ValidationError:
-        return update
+    return update if stored is None else replace(update, reported_phase=stored.phase.value)
 
 
 def _rank(run: JobRun) -> tuple[int, bool]:

@@ -7,12 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
-from manor.model.schedule import found_at
-from manor.model.schedule_parts import RolePart, ScheduleData, role_part, role_parts
-from manor.volumes.pin import read_pins
+from manor.model.schedule_parts import RolePart, Schedule
 
 
-def release_of_data(schedule: ScheduleData, key: str) -> str:
+def release_of_data(schedule: Schedule, key: str) -> str:
     """Return the release whose migrations a volume's content has seen, or nothing if that is not known."""
     roles = _roles_sharing(schedule, [key])
     roles = {name: role for name, role in roles.items() if role.migrations} or roles
@@ -20,25 +18,24 @@ def release_of_data(schedule: ScheduleData, key: str) -> str:
         return ""
     [(name, role)] = roles.items()
     if key.partition("/")[2] in role.unmigrated_volumes:
-        fill = read_pins(schedule)[key].fill
+        fill = schedule.pins[key].fill
         return fill.release if fill is not None else ""
-    awaits_first_migrations = found_at(schedule, "state", name, "preparing_ts") is not None
+    awaits_first_migrations = schedule.partial_state_of(name).preparing_ts is not None
     return "" if awaits_first_migrations else role.version or ""
 
 
-def has_run_since(schedule: ScheduleData, key: str, time: int) -> bool:
+def has_run_since(schedule: Schedule, key: str, time: int) -> bool:
     """Return whether the releases that use a volume were the running ones at that time already."""
-    began = [found_at(schedule, "state", name, "version_ts") for name in _roles_sharing(schedule, [key])]
-    return all(isinstance(since, int) and since <= time for since in began)
+    return all(0 < schedule.partial_state_of(name).version_ts <= time for name in _roles_sharing(schedule, [key]))
 
 
-def pending_jobs(schedule: ScheduleData, project: str) -> tuple[str, ...]:
+def pending_jobs(schedule: Schedule, project: str) -> tuple[str, ...]:
     """Return the migrations that a deployment must run even without a change, because data was replaced."""
-    role = role_part(schedule, project)
+    role = schedule.role(project)
     return tuple(role.migrations) if role.unmigrated_volumes else ()
 
 
-def migration_warnings(schedule: ScheduleData, releases: Mapping[str, str]) -> list[str]:
+def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[str]:
     """Return a warning for each project whose jobs may not have run on the data that volumes are about to get.
 
     `releases` has the `release_of_data` of each volume's new content.
@@ -63,7 +60,7 @@ def migration_warnings(schedule: ScheduleData, releases: Mapping[str, str]) -> l
     return warnings
 
 
-def describe_pending(schedule: ScheduleData, keys: Collection[str]) -> str:
+def describe_pending(schedule: Schedule, keys: Collection[str]) -> str:
     """Return how to migrate these volumes, as the continuation of an error message. Nothing if there is no need."""
     names = {key.partition("/")[2] for key in keys}
     for project, role in _roles_sharing(schedule, keys).items():
@@ -72,16 +69,15 @@ def describe_pending(schedule: ScheduleData, keys: Collection[str]) -> str:
     return ""
 
 
-def _roles_sharing(schedule: ScheduleData, keys: Iterable[str]) -> dict[str, RolePart]:
+def _roles_sharing(schedule: Schedule, keys: Iterable[str]) -> dict[str, RolePart]:
     """Return the deployed roles in the sandboxes of these volumes."""
     sandboxes = {key.partition("/")[0] for key in keys}
-    return {name: role for name, role in role_parts(schedule).items() if role.sandbox in sandboxes and role.is_deployed}
+    return {name: role for name, role in schedule.roles.items() if role.sandbox in sandboxes and role.is_deployed}
 
 
-def _completed_services(schedule: ScheduleData, project: str) -> list[str]:
+def _completed_services(schedule: Schedule, project: str) -> list[str]:
     """Return the services that have run to their end. One may be a migration that no other service awaits."""
-    completed = found_at(schedule, "state", project, "completed")
-    return sorted(completed) if isinstance(completed, Mapping) else []
+    return sorted(schedule.partial_state_of(project).completed)
 
 
 def _way_back(project: str, role: RolePart, origin: str) -> str:

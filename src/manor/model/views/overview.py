@@ -7,18 +7,15 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from manor.delivery.origin import Origin
-from manor.model.ingress.routes import scheduled_routes
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import CertificateInfo, RoleInfo
-from manor.model.schedule_parts import role_part, role_parts
+from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.events import ReleaseEvent
 from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantees
-from manor.model.views.listings import ScheduleData
 from manor.model.views.releases import ReleaseInfo, list_releases
-from manor.model.views.services import ClusterServices, ServiceStatus, role_state
+from manor.model.views.services import ClusterServices, ServiceStatus
 from manor.model.views.volumes import VolumeInfo, take_inventory
-from manor.volumes.pin import read_pins
 
 
 class Endpoint(msgspec.Struct, kw_only=True):
@@ -50,18 +47,18 @@ class Project(ProjectSummary, kw_only=True):
     guarantees: list[Guarantee] = []
 
 
-def project_names(schedule: ScheduleData) -> list[str]:
+def project_names(schedule: Schedule) -> list[str]:
     """Return the names of the deployed Compose projects. A removed project stays in the schedule, without a version."""
-    roles = role_parts(schedule)
+    roles = schedule.roles
     return sorted(name for name, part in roles.items() if is_compose_project(schedule, name) and part.version)
 
 
-def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
+def list_projects(schedule: Schedule, certificates: Iterable[CertificateInfo]) -> dict[str, ProjectSummary]:
     projects = {
         name: ProjectSummary(endpoints=[], replacing=_replacing(schedule, name)) for name in project_names(schedule)
     }
     plain = {certificate.domain for certificate in certificates if certificate.source is None}
-    for route in scheduled_routes(schedule):
+    for route in schedule.routes:
         if route.role not in projects:
             continue
         endpoint = Endpoint(service=route.service.partition("/")[2], target=route.target, domain=route.domain)
@@ -75,12 +72,12 @@ def list_projects(schedule: ScheduleData, certificates: Iterable[CertificateInfo
     return projects
 
 
-def _replacing(schedule: ScheduleData, project: str) -> dict[str, str]:
+def _replacing(schedule: Schedule, project: str) -> dict[str, str]:
     """Return the new process name of each service that an update is replacing.
 
     An unchanged service has the same process name in both slots, and keeps running.
     """
-    state = role_state(schedule, project)
+    state = schedule.state_of(project)
     if state is None or state.update is None:
         return {}
     old, new = (
@@ -113,19 +110,19 @@ def describe_project(
         services=list(cluster.services(name).values()),
         images=image_sources(release),
         volumes=[volumes[key] for key in sorted(volumes) if key.startswith(f"{role.sandbox}/")],
-        releases=list_releases(role, role_state(cluster.schedule, name), origins, events, metadata),
+        releases=list_releases(role, cluster.schedule.state_of(name), origins, events, metadata),
         guarantees=_guarantees(name, cluster, release),
     )
 
 
 def _guarantees(name: str, cluster: ClusterServices, release: ReleaseSpec) -> list[Guarantee]:
     """Return none if roles.yaml or a custom scheduler decides instead of the release."""
-    state = role_state(cluster.schedule, name)
-    if state is None or role_part(cluster.schedule, name).declared_by != "release":
+    state = cluster.schedule.state_of(name)
+    if state is None or cluster.schedule.role(name).declared_by != "release":
         return []
     facts = ClusterFacts(
         nodes=cluster.nodes,
-        pins=read_pins(cluster.schedule),
+        pins=cluster.schedule.pins,
         databases=state.databases,
         manual_counts={service: override.count for service, override in state.overrides.items()},
     )

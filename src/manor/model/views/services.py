@@ -10,14 +10,13 @@ from typing import Literal
 import msgspec
 
 from manor.config.errors import NotFound
-from manor.model.ingress.routes import scheduled_routes
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
 from manor.model.schedule import ENTRY_SUFFIX, found_at
-from manor.model.schedule_parts import ScheduleData, role_part
+from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles, list_instances
 from manor.model.views.runs import RunInfo, list_runs
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 
 ServiceState = Literal[
     "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"
@@ -51,7 +50,7 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
         return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
 
 
-def role_state(schedule: ScheduleData, project: str) -> RoleState | None:
+def role_state(schedule: object, project: str) -> RoleState | None:
     """Return the built-in scheduler's state of a project; None with a custom scheduler."""
     try:
         return msgspec.convert(found_at(schedule, "state", project), RoleState)
@@ -59,9 +58,9 @@ def role_state(schedule: ScheduleData, project: str) -> RoleState | None:
         return None
 
 
-def manual_counts(schedule: ScheduleData, project: str) -> dict[str, Override]:
+def manual_counts(schedule: Schedule, project: str) -> dict[str, Override]:
     """Return the services whose instance count an operator has set."""
-    return _manual_counts(role_state(schedule, project))
+    return _manual_counts(schedule.state_of(project))
 
 
 def _manual_counts(state: RoleState | None) -> dict[str, Override]:
@@ -72,17 +71,17 @@ def _manual_counts(state: RoleState | None) -> dict[str, Override]:
 class ClusterServices(msgspec.Struct, frozen=True, dict=True):
     """What the cluster schedules and what its nodes report, at one moment."""
 
-    schedule: ScheduleData
+    schedule: Schedule
     nodes: Mapping[str, NodeInfo]
 
     @cached_property
     def instances(self) -> list[InstanceInfo]:
-        return list_instances(dict(self.schedule), self.nodes)
+        return list_instances(self.schedule, self.nodes)
 
     @cached_property
     def projects(self) -> dict[str, RoleInfo]:
         """The deployed projects. A removed one stays in the schedule, without a version."""
-        roles = describe_roles(dict(self.schedule), self.nodes, self.instances)
+        roles = describe_roles(self.schedule, self.nodes, self.instances)
         return {name: role for name, role in roles.items() if role.version is not None or role.wanted}
 
     def project(self, name: str) -> RoleInfo:
@@ -94,11 +93,11 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
 
     def volume_pin(self, project: str, volume: str) -> VolumePin | None:
         key = f"{self.project(project).sandbox}/{volume}"
-        return read_pins(self.schedule).get(key)
+        return self.schedule.pins.get(key)
 
     def services(self, project: str) -> dict[str, ServiceStatus]:
         """Return a project's long-running services, then its jobs. Raises NotDeployed."""
-        role, state = self.project(project), role_state(self.schedule, project)
+        role, state = self.project(project), self.schedule.state_of(project)
         slots = state.slots.values() if state is not None else ()
         names = {instance.daemon for instance in self.instances if instance.role == project}
         names.update(name for slot in slots for name in slot.daemons)
@@ -117,7 +116,7 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
 
     def scheduled_jobs(self, project: str) -> list[str]:
         """Return the jobs that have a schedule of their own, which a volume's backups do not."""
-        state = role_state(self.schedule, project)
+        state = self.schedule.state_of(project)
         jobs = self.project(project).jobs
         return [name for name, job in jobs.items() if job.schedule and state is not None and name in state.cron]
 
@@ -127,7 +126,7 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
 
     def is_setup_only(self, project: str) -> bool:
         """Return whether the project has only what `manor run` has started before its first deployment."""
-        return role_part(self.schedule, project).setup_only
+        return self.schedule.role(project).setup_only
 
     def _service(self, project: str, name: str, scheduled: RoleState | None) -> ServiceStatus:
         role = self.projects[project]
@@ -157,7 +156,7 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
             state, error = "starting", f"waits for {role.waits_for}"
         elif not instances and scheduled and scheduled.will_start(name) and not (manual and manual.count == 0):
             state = "starting"
-        routes = [route for route in scheduled_routes(self.schedule) if route.service == f"{project}/{name}"]
+        routes = [route for route in self.schedule.routes if route.service == f"{project}/{name}"]
         return ServiceStatus(
             project=project,
             service=name,

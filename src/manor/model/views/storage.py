@@ -7,8 +7,8 @@ from collections.abc import Mapping
 import msgspec
 
 from manor.model.responses import NodeInfo
-from manor.model.schedule_parts import DeclaredVolume, ScheduleData, role_parts
-from manor.volumes.pin import VolumePin, read_pins
+from manor.model.schedule_parts import DeclaredVolume, Schedule
+from manor.volumes.pin import VolumePin
 from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport, format_capacity
 
 
@@ -37,7 +37,7 @@ class StorageOverview(msgspec.Struct, frozen=True, kw_only=True):
     unused_images: dict[str, int]
 
 
-def describe_storage(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> StorageOverview:
+def describe_storage(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> StorageOverview:
     """Describe the pool and the replicated volumes.
 
     Raises msgspec.ValidationError for a custom scheduler's own data.
@@ -52,14 +52,14 @@ def describe_storage(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> S
         pool = msgspec.structs.replace(pool, down=sorted(silent.union(pool.down)), is_clean=False)
     declared = {
         f"{role.sandbox}/{name}": options
-        for role in role_parts(schedule).values()
+        for role in schedule.roles.values()
         for name, options in role.volume_options.items()
     }
     volumes = [
         _describe(
             key, pin, declared.get(key, DeclaredVolume()), reports.get(pin.host), pool, is_alive=pin.host in alive
         )
-        for key, pin in read_pins(schedule).items()
+        for key, pin in schedule.pins.items()
         if pin.replication is not None or (key in declared and declared[key].replicated)
     ]
     used = {volume.image for volume in volumes}

@@ -6,14 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-import msgspec
-
+from manor.delivery.project_section import MountRecord
 from manor.model.responses import NodeInfo
-from manor.model.role_state import Places, Slot
-from manor.model.schedule import found_at
-from manor.model.schedule_parts import role_parts
-from manor.model.views.listings import ScheduleData
-from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin, read_pins
+from manor.model.schedule_parts import Schedule
+from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
 
@@ -47,9 +43,9 @@ class Inventory:
     unreported: set[str] = field(default_factory=set)  # nodes whose copies are unknown
 
 
-def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inventory:
-    forgotten = msgspec.convert(found_at(schedule, "state", "_cluster", "forgotten") or {}, dict[str, int])
-    pins = read_pins(schedule)
+def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Inventory:
+    forgotten = schedule.cluster.forgotten
+    pins = schedule.pins
     nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
     inventory = Inventory(
         volumes={key: _describe(key, pin, nodes.get(pin.host)) for key, pin in pins.items()},
@@ -64,17 +60,23 @@ def take_inventory(schedule: ScheduleData, nodes: Mapping[str, NodeInfo]) -> Inv
                     volume.copies.append(host)
         for key in _stale_on_disk(node, pins):
             inventory.volumes[key].copies.append(host)
-    for role, part in role_parts(schedule).items():
+    for role, part in schedule.roles.items():
         _add_services(inventory, schedule, role, part.sandbox)
     return inventory
 
 
-def users_of(schedule: ScheduleData, key: str) -> list[str]:
+def users_of(schedule: Schedule, key: str) -> list[str]:
     """Return the daemons and commands that mount a volume, whether or not it is pinned."""
     inventory = Inventory({key: VolumeInfo(key)}, set())
-    for role, part in role_parts(schedule).items():
+    for role, part in schedule.roles.items():
         _add_services(inventory, schedule, role, part.sandbox)
     return inventory.volumes[key].users
+
+
+def deployed_mounts(schedule: Schedule, project: str) -> list[MountRecord]:
+    """Return the records of the paths that have a volume in a project's running release."""
+    section = schedule.project_of(project)
+    return [] if section is None else [record for record in section.mounts if record.volume]
 
 
 def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
@@ -129,12 +131,12 @@ def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | N
     )
 
 
-def _add_services(inventory: Inventory, schedule: ScheduleData, role: str, sandbox: str | None) -> None:
-    slots = msgspec.convert(found_at(schedule, "state", role, "slots") or {}, dict[str, Slot])
+def _add_services(inventory: Inventory, schedule: Schedule, role: str, sandbox: str | None) -> None:
+    slots = schedule.slots_of(role)
     for service, setup in (pair for slot in slots.values() for pair in (slot.daemons | slot.commands).items()):
         for name in (*setup.volumes, *setup.shipped_volumes):
             if volume := inventory.volumes.get(key := f"{sandbox}/{name}"):
                 volume.users = sorted({*volume.users, f"{role}/{service}"})
             elif name in setup.shipped_volumes:
-                places = msgspec.convert(found_at(schedule, "state", role, "place") or {}, Places)
+                places = schedule.partial_state_of(role).place
                 inventory.unwritten.setdefault(key, set()).update(*places.get(service, {}).values())

@@ -10,20 +10,19 @@ from manor.http.message import Request
 from manor.kernel.tcp_sockets import listening_sockets
 from manor.lithos import process_config as lithos
 from manor.model.responses import OpenPorts
-from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 
 
 class ListenerHandlers:
-    def __init__(self, master: Callable[[], Path], schedule: Callable[[], ScheduleData]) -> None:
+    def __init__(self, master: Callable[[], Path], schedule: Callable[[], Schedule]) -> None:
         self._master = master
         self._schedule = schedule
 
     def of_role(self, request: Request) -> dict[str, OpenPorts]:
         """Return the open ports of a role's instances on this node, by instance name. Blocks."""
-        sandbox = found_at(self._schedule(), "roles", request.parameters["role"], "sandbox")
+        sandbox = self._schedule().role(request.parameters["role"]).sandbox
         master = self._master()
-        if not isinstance(sandbox, str) or not master.exists():
+        if sandbox is None or not master.exists():
             return {}
         places = lithos.Places.of(lithos.read_master(master).value, master)
         status = lithos.read_status(places.status_file)

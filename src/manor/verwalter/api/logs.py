@@ -19,9 +19,10 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.lithos import process_config as lithos
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.log_access import may_read
 from manor.verwalter.api.log_search import LogSearch
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
@@ -126,16 +127,17 @@ class LogHandlers:
 
     def _has_service(self, role: str, name: str) -> bool:
         """Return whether the built-in scheduler runs a daemon or command of this name."""
-        schedule = self._node.transport.stable or self._node.transport.last_known
-        slots = found_at(schedule.data, "state", role, "slots") if schedule is not None else None
-        return any(found_at(slots, slot, kind, name) for slot in "ab" for kind in ("daemons", "commands"))
+        slots = self._schedule().partial_state_of(role).slots.values()
+        return any(name in slot.daemons or name in slot.commands for slot in slots)
 
     def _sandbox(self, role: str) -> str:
-        schedule = self._node.transport.stable or self._node.transport.last_known
-        part = ((schedule.data.get("roles") or {}) if schedule is not None else {}).get(role)
-        if part is None:
+        schedule = self._schedule()
+        if role not in schedule.roles:
             raise HttpProblem(404, f"no such role `{role}`")
-        return str(part.get("sandbox", role))
+        return schedule.sandbox_of(role)
+
+    def _schedule(self) -> Schedule:
+        return decode_schedule(self._node.transport.stable or self._node.transport.last_known)
 
 
 def _resume(query: OutputQuery, expired_cursor: str | None) -> tuple[OutputQuery, list[str]]:

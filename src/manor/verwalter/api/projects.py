@@ -15,12 +15,13 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.model.release import ReleaseSpec
 from manor.model.responses import CertificateInfo, NodeInfo
+from manor.model.schedule_parts import Schedule
 from manor.model.views.announcements import Announcement, list_announcements
 from manor.model.views.events import ReleaseEvent
-from manor.model.views.listings import ScheduleData, describe_roles
+from manor.model.views.listings import describe_roles
 from manor.model.views.overview import Project, ProjectSummary, describe_project, list_projects, project_names
 from manor.model.views.releases import ReleaseInfo, list_releases
-from manor.model.views.services import ClusterServices, role_state
+from manor.model.views.services import ClusterServices
 from manor.verwalter.api.forwarding import Forwarding, call
 from manor.verwalter.release_log import Entry, ReleaseLog
 
@@ -31,7 +32,7 @@ class ProjectHandlers:
     def __init__(
         self,
         forwarding: Forwarding,
-        schedule: Callable[[], ScheduleData],
+        schedule: Callable[[], Schedule],
         nodes: Callable[[], Mapping[str, NodeInfo]],
         certificates: Callable[[], list[CertificateInfo]],
         releases: Releases | None,
@@ -75,16 +76,16 @@ class ProjectHandlers:
         if role is None:
             raise HttpProblem(404, f"`{name}` is not deployed")
         origins = {} if self._releases is None else self._releases.origins(name)
-        return list_releases(role, role_state(schedule, name), origins, self._events(name), self._metadata(name))
+        return list_releases(role, schedule.state_of(name), origins, self._events(name), self._metadata(name))
 
     def announcements(self, _request: Request) -> list[Announcement]:
         """Return the announcements of the last day, oldest first."""
         schedule = self._schedule()
         since = time.time() * 1000 - _ANNOUNCED_FOR_MS
         found = []
-        for name in schedule.get("roles") or ():
+        for name in schedule.roles:
             if (events := self._events(name)) and events[-1].at >= since:
-                found += list_announcements(name, events, role_state(schedule, name))
+                found += list_announcements(name, events, schedule.state_of(name))
         return sorted((entry for entry in found if entry.at >= since), key=lambda entry: entry.at)
 
     def release_log(self, request: Request) -> list[Entry]:

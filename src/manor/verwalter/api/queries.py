@@ -17,9 +17,11 @@ from manor.http.message import Request, Response
 from manor.lithos.process_config import DefaultSandbox
 from manor.model import responses
 from manor.model.schedule import Envelope, as_patch, encode, texts
-from manor.model.views.listings import ScheduleData, describe_nodes, describe_roles, list_instances
+from manor.model.schedule_parts import Schedule
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.api.history import parse_count
 from manor.verwalter.api.response_cache import CompressedResponses
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.default_sandbox import describe_default_sandbox
 from manor.verwalter.election.leader_election import Electing
 from manor.verwalter.election.node import Node
@@ -151,15 +153,15 @@ class QueryHandlers:
         }
 
     def roles(self, _request: Request) -> dict[str, responses.RoleInfo]:
-        schedule, nodes = self._known_schedule().data, self._nodes(without=["sandboxes"])
+        schedule = decode_schedule(self._known_schedule())
+        nodes = self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
 
     async def instances(self, leader_nodes: Mapping[str, responses.NodeInfo] | None) -> list[responses.InstanceInfo]:
         return list_instances(self.schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
 
-    def schedule_or_empty(self) -> ScheduleData:
-        envelope = self._node.transport.stable or self._node.transport.last_known
-        return {} if envelope is None else envelope.data
+    def schedule_or_empty(self) -> Schedule:
+        return decode_schedule(self._node.transport.stable or self._node.transport.last_known)
 
     def default_sandbox(self, _request: Request) -> DefaultSandbox:
         try:

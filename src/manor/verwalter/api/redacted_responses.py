@@ -15,13 +15,13 @@ import msgspec
 from manor.http.formats import Format, encode
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 from manor.trust.requests import SCHEME
 from manor.verwalter.api.forwarding import call
 from manor.verwalter.redaction import Redaction, sees_everything
 
 
-def redacting(schedule: Callable[[], ScheduleData], handler: Handler, key: str = "") -> Handler:
+def redacting(schedule: Callable[[], Schedule], handler: Handler, key: str = "") -> Handler:
     """Wrap a handler that responds with JSON. `key` is that of `Redaction.apply`."""
 
     async def handle(request: Request) -> Any:
@@ -33,7 +33,9 @@ def redacting(schedule: Callable[[], ScheduleData], handler: Handler, key: str =
         response = result if isinstance(result, Response) else Response(data=result)
         if response.status != 200:
             return response
-        return await asyncio.to_thread(_redact, response, Redaction(request.identity, schedule()), key, request.format)
+        return await asyncio.to_thread(
+            _redact, response, Redaction(request.identity, schedule().document), key, request.format
+        )
 
     return handle
 

@@ -13,13 +13,12 @@ from manor.http.message import Request
 from manor.lithos.process_config import is_plain_name
 from manor.model.responses import Ok
 from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import users_of
 from manor.trust.tokens import CLUSTER
 from manor.verwalter.api.scopes import role_in_body
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
-from manor.volumes.operation import read_operations
-from manor.volumes.pin import read_pins
 
 
 class VolumeDeletion:
@@ -51,8 +50,8 @@ class VolumeDeletion:
             raise HttpProblem(403, "deleting a volume needs a token with `--delete-volumes`")
         check_permission(token, "d")
         sandbox, _ = _volume(request)
-        roles = self._schedule().get("roles") or {}
-        owners = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox]
+        schedule = self._schedule()
+        owners = [role for role in schedule.roles if schedule.sandbox_of(role) == sandbox]
         for owner in owners or [sandbox]:
             check_scope(token, owner)
 
@@ -64,11 +63,9 @@ class VolumeDeletion:
         key, schedule = f"{sandbox}/{name}", self._schedule()
         if services := users_of(schedule, key):
             raise HttpProblem(409, f"{key} is used by {', '.join(services)}")
-        if key in read_pins(schedule):
+        if key in schedule.pins:
             raise HttpProblem(409, f"{key} still belongs to a node; delete it with `manor volumes remove`")
-        if any(
-            key in operation.volumes and not operation.has_ended for operation in read_operations(schedule).values()
-        ):
+        if any(key in operation.volumes and not operation.has_ended for operation in schedule.operations.values()):
             raise HttpProblem(409, f"{key} is being moved, restored or loaded; see `manor volumes wait`")
         try:
             await asyncio.shield(self._delete(sandbox, name))
@@ -76,10 +73,10 @@ class VolumeDeletion:
             raise HttpProblem(409, f"cannot delete {key}: {error}") from error
         return Ok()
 
-    def _schedule(self) -> ScheduleData:
+    def _schedule(self) -> Schedule:
         if (envelope := self._node.transport.stable) is None:
             raise HttpProblem(503, "this node does not have the leader's schedule yet")
-        return envelope.data
+        return decode_schedule(envelope)
 
 
 def _volume(request: Request) -> tuple[str, str]:

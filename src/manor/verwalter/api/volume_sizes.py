@@ -14,8 +14,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.http.message import Request
-from manor.model.schedule import found_at
-from manor.model.views.listings import ScheduleData
+from manor.model.schedule_parts import Schedule
 
 log = logging.getLogger(__name__)
 
@@ -25,7 +24,7 @@ TIME_SHARE_MAX: Final = 0.02  # a volume with many files is measured less often
 
 class VolumeSizes:
     def __init__(
-        self, hostname: str, schedule: Callable[[], ScheduleData], measure: Callable[[str, str], Awaitable[int]]
+        self, hostname: str, schedule: Callable[[], Schedule], measure: Callable[[str, str], Awaitable[int]]
     ) -> None:
         self._hostname, self._schedule, self._measure = hostname, schedule, measure
         self._bytes: dict[tuple[str, str], int] = {}  # by sandbox and name
@@ -37,11 +36,10 @@ class VolumeSizes:
 
         A volume is absent until it has been measured, or if that has failed.
         """
-        role = found_at(self._schedule(), "roles", request.parameters["role"])
-        sandbox, hosts = found_at(role, "sandbox"), found_at(role, "volumes")
-        if not isinstance(sandbox, str) or not isinstance(hosts, dict):
+        role = self._schedule().role(request.parameters["role"])
+        if (sandbox := role.sandbox) is None:
             return {}
-        volumes = [(sandbox, name) for name, host in hosts.items() if host == self._hostname]
+        volumes = [(sandbox, name) for name, host in role.volumes.items() if host == self._hostname]
         due = [volume for volume in volumes if time.monotonic() >= self._due_at.get(volume, 0.0)]
         if due and (self._measuring is None or self._measuring.done()):
             self._measuring = asyncio.create_task(self._refresh(due))

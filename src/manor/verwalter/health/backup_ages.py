@@ -14,22 +14,25 @@ from typing import Final
 from prometheus_client import Gauge
 
 from manor.model.backup_status import NodeBackups
-from manor.model.schedule import Envelope, found_at
+from manor.model.schedule import Envelope
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
+from manor.verwalter.decoded_schedule import decode_schedule
 
 METRIC: Final = "verwalter_backup_age_seconds"
 _READ_EVERY_S: Final = 5.0
 
 
-def backup_ages(backups: NodeBackups, schedule: object, now: int) -> dict[str, float]:
+def backup_ages(backups: NodeBackups, schedule: Schedule, now: int) -> dict[str, float]:
     """Return the seconds for each volume that this node backs up. Without a backup, they count from its arrival."""
     ages = {}
     for key in backups.due.keys() & backups.volumes.keys():
         status = backups.volumes[key]
         # Only the pin knows a backup from before a move.
-        pinned = found_at(schedule, "state", "_cluster", "volumes", key, "off_site", "ts")
+        pin = schedule.cluster.volumes.get(key)
+        pinned = pin.off_site.ts if pin and pin.off_site else 0
         continuous = 0 if status.continuity is None else status.continuity.covered_until
-        protected_until = max(status.last_good or 0, continuous, pinned if isinstance(pinned, int) else 0)
+        protected_until = max(status.last_good or 0, continuous, pinned)
         ages[key] = max(0, now - (protected_until or status.since)) / 1000
     return ages
 
@@ -42,8 +45,7 @@ async def publish_backup_ages(last_schedule: Callable[[], Envelope | None]) -> N
     while True:
         with contextlib.suppress(OSError):
             backups = await asyncio.to_thread(read_backup_status)
-            envelope = last_schedule()
-            ages = backup_ages(backups, None if envelope is None else envelope.data, int(time.time() * 1000))
+            ages = backup_ages(backups, decode_schedule(last_schedule()), int(time.time() * 1000))
             for key in published | ages.keys():
                 gauge.labels(key).set(ages.get(key, 0))  # a series cannot be removed from the shared files
             published = set(ages)

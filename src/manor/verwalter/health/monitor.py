@@ -19,6 +19,7 @@ from manor.model.health.volume_checks import find_written_copies
 from manor.model.reports import Reports
 from manor.model.responses import CertificateInfo, NodeInfo, Problem, Problems, Status
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 from manor.verwalter.scheduler.input import nodes_document
 
@@ -86,10 +87,10 @@ class HealthMonitor:
             await self._refresh_usage()
         began, now = time.thread_time(), node.outside.wall_ms()
         envelope = node.transport.stable or node.transport.last_known
-        schedule = None if envelope is None else envelope.data
+        schedule = decode_schedule(envelope)
         documents = nodes_document(node, self._reports)
-        nodes = leader_nodes or describe_nodes(documents, schedule or {}, ["sandboxes"])
-        instances = list_instances(schedule or {}, nodes)
+        nodes = leader_nodes or describe_nodes(documents, schedule, ["sandboxes"])
+        instances = list_instances(schedule, nodes)
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
         heard_offsets = node.clock_offsets_ms()
         reported_offsets = {id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id}
@@ -98,8 +99,8 @@ class HealthMonitor:
             status=self._status(),
             nodes=nodes,
             from_leader=node.is_leader or leader_nodes is not None,
-            schedule=schedule,
-            roles=describe_roles(schedule or {}, nodes, instances),
+            schedule=None if envelope is None else schedule,
+            roles=describe_roles(schedule, nodes, instances),
             instances=instances,
             certificates=self._certificates(),
             history=self._history,

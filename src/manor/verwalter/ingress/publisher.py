@@ -16,9 +16,8 @@ import msgspec
 
 from manor.kernel.files import write_whole
 from manor.lithos import process_config as lithos
-from manor.model.ingress.maintenance import Maintenance
 from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies
-from manor.model.ingress.routes import sandbox_problem, scheduled_routes
+from manor.model.ingress.routes import sandbox_problem
 from manor.model.ingress.status import (
     SERVING_FILE,
     IngressFault,
@@ -28,7 +27,10 @@ from manor.model.ingress.status import (
     options_digest,
     routes_digest,
 )
+from manor.model.role_state import Slot
 from manor.model.schedule import Envelope, found_at
+from manor.model.schedule_parts import Schedule
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
 from manor.verwalter.ingress.stored_plan import encode_plan
@@ -47,29 +49,29 @@ class CertificateSource(Protocol):
     def pem_for(self, domain: str) -> str | None: ...
 
 
-def version_label(schedule: Mapping[str, Any], role: str, service: lithos.Service) -> str:
+def version_label(schedule: Schedule, role: str, service: lithos.Service) -> str:
     """Return the version behind a virtual IP; `v1,v2` while there are two, since nginx cannot see which one responds.
 
     During an update, a service that is unchanged or has no instance gets both too: either may cause its errors.
     """
-    slots = found_at(schedule, "state", role, "slots")
-    if found_at(schedule, "state", role, "update") and isinstance(slots, dict):
+    state = schedule.partial_state_of(role)
+    if state.update is not None:
         entries = {entry for backend in service.backends.values() for entry in backend.entries}
-        if all(_is_in_slot(entry, name, slot) for entry in entries for name, slot in slots.items()):
-            return ",".join(sorted({str(found_at(slot, "version")) for slot in slots.values()}))
+        if all(_is_in_slot(entry, name, slot) for entry in entries for name, slot in state.slots.items()):
+            return ",".join(sorted({slot.version for slot in state.slots.values()}))
     versions = {
-        found_at(schedule, "nodes", host, "roles", role, "daemons", entry, "version")
+        schedule.version_on(host, role, entry)
         for host, backend in service.backends.items()
         for entry in backend.entries
     }
-    label = ",".join(sorted(map(str, versions - {None})))
-    return label or str(found_at(schedule, "roles", role, "version") or "")
+    label = ",".join(sorted(filter(None, versions)))
+    return label or schedule.info_of(role).version or ""
 
 
-def _is_in_slot(entry: str, name: str, slot: object) -> bool:
+def _is_in_slot(entry: str, name: str, slot: Slot) -> bool:
     """Return whether a lithos entry, such as `web-a` or `web-a-0`, runs for this slot of the scheduler's state."""
     daemon, _, suffix = entry.rstrip("0123456789").rstrip("-").rpartition("-")
-    return suffix == (found_at(slot, "suffixes", daemon) or name)
+    return suffix == slot.suffixes.get(daemon, name)
 
 
 def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
@@ -102,14 +104,14 @@ class IngressPublisher:
         self.on_change: list[Callable[[], None]] = []
         self._settings, self._errors, self._machine = settings, errors, machine
         self._path = Path(os.path.normpath(storage_dir / settings.ingress.plan_dir / PLAN_FILE))
-        self._schedule: Mapping[str, Any] | None = None
+        self._schedule: Schedule | None = None
         self._changed = asyncio.Event()
         self._missing_since: float | None = None
         self._status_stamp: int | None = None  # of the status that was last read
 
     def want(self, envelope: Envelope) -> None:
         """Take the schedule that is now in force."""
-        self._schedule = envelope.data
+        self._schedule = decode_schedule(envelope)
         self.refresh()
 
     def refresh(self) -> None:
@@ -123,7 +125,7 @@ class IngressPublisher:
         while True:
             interval_s = PENDING_INTERVAL_S if self.status.routes is None else CHECK_INTERVAL_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval_s if scheduled_routes(self._schedule) else None):
+                async with asyncio.timeout(interval_s if self._schedule and self._schedule.routes else None):
                     await self._wait_for_change()
             self._changed.clear()
             self._status_stamp = self._read_status_stamp()
@@ -149,19 +151,19 @@ class IngressPublisher:
             return Path(self._settings.ingress.runtime_dir, SERVING_FILE).stat().st_mtime_ns
         return None
 
-    async def _update(self, schedule: Mapping[str, Any]) -> IngressStatus:
-        digest = routes_digest(scheduled_routes(schedule))
+    async def _update(self, schedule: Schedule) -> IngressStatus:
+        digest = routes_digest(schedule.routes)
         try:
             plan, refused = await asyncio.to_thread(self._plan, schedule)
             # The report's digests include the refused routes, which a client cannot leave out.
-            scheduled = self._with_certificates(IngressPlan(routes=scheduled_routes(schedule)))
+            scheduled = self._with_certificates(IngressPlan(routes=list(schedule.routes)))
             is_settled, serving = await asyncio.to_thread(self._publish, self._with_certificates(plan))
         except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
         return IngressStatus(
             routes=digest if is_settled else None,
-            options=options_digest(scheduled_routes(schedule)),
-            balancing=balancing_digest(scheduled_routes(schedule)),
+            options=options_digest(schedule.routes),
+            balancing=balancing_digest(schedule.routes),
             faults=refused + serving.faults,
             is_enabled=self._has_label(),
             is_reloaded=serving.is_reloaded,
@@ -175,14 +177,14 @@ class IngressPublisher:
         label = self._settings.ingress.label
         return not label or found_at(self._machine(), "labels", label) not in (None, False, "false")
 
-    def _plan(self, schedule: Mapping[str, Any]) -> tuple[IngressPlan, list[IngressFault]]:
-        plan, routes = IngressPlan(), scheduled_routes(schedule)
+    def _plan(self, schedule: Schedule) -> tuple[IngressPlan, list[IngressFault]]:
+        plan, routes = IngressPlan(), schedule.routes
         if not routes or not self._has_label():
             return plan, []
         master = Path(self._settings.lithos.master)
         config = lithos.read_master(master).value
         sandbox_of = cache(lambda name: lithos.sandbox_of(lithos.Places.of(config, master), name).value)
-        services, problems = msgspec.convert(schedule["network"], lithos.ServiceMap).services, []
+        services, problems = msgspec.convert(schedule.document["network"], lithos.ServiceMap).services, []
         virtual_ips = ipaddress.IPv4Network(config.service_addresses)
         for route in (scheduled for scheduled in routes if scheduled.service in services):
             service = services[route.service]
@@ -192,9 +194,8 @@ class IngressPublisher:
                 problem = str(error).splitlines()[0]
             if problem is None:
                 plan.routes.append(route)
-                if found_at(schedule, "roles", route.role, "maintenance_services"):
-                    maintenance = found_at(schedule, "state", route.role, "maintenance") or {}
-                    plan.maintenance[route.role] = msgspec.convert(maintenance, Maintenance)
+                if schedule.role(route.role).maintenance_services:
+                    plan.maintenance[route.role] = schedule.partial_state_of(route.role).maintenance
                 plan.addresses[route.service] = str(virtual_ips[service.number])
                 if route.sticky:
                     instances = [str(virtual_ips[ip.number]) for ip in service.instance_ips]

@@ -20,12 +20,12 @@ from manor.lithos.process_config import (
     standby_path,
 )
 from manor.model.schedule import Envelope
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.deployer import RoleWork
 from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.render.protocol import BUILT_IN, locate_template, resolve_addresses
 from manor.verwalter.settings import Options
-from manor.volumes.pin import read_pins
 
 
 def _scheduled_daemons(work: RoleWork, envelope: Envelope, config_dir: Path) -> dict[str, ScheduledDaemon] | None:
@@ -45,7 +45,7 @@ def _scheduled_daemons(work: RoleWork, envelope: Envelope, config_dir: Path) -> 
 
 def _own_generations(envelope: Envelope, hostname: str) -> dict[str, int]:
     try:
-        pins = read_pins(envelope.data)
+        pins = decode_schedule(envelope).pins
     except msgspec.ValidationError:  # a custom scheduler's state
         return {}
     return {key: pin.generation for key, pin in pins.items() if pin.host == hostname}

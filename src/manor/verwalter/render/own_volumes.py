@@ -10,10 +10,11 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.lithos.process_config import standby_path
 from manor.model.schedule import Envelope
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.settings import Options
-from manor.volumes.pin import State, VolumePin, read_pins
+from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy.copies import left_at
 from manor.volumes.policy.unsaved import must_save
 from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
@@ -42,7 +43,7 @@ class OwnVolumesWriter(FileWriter):
     def want(self, envelope: Envelope, *, has_peers: bool = False) -> None:
         """Take the schedule that is now in force. `has_peers` is deprecated and ignored."""
         try:
-            pins = read_pins(envelope.data)
+            pins = decode_schedule(envelope).pins
         except msgspec.ValidationError:  # a custom scheduler's state
             pins = {}
         replicated = {key: pin.host for key, pin in pins.items() if self._is_off_this_disk(pin)}
