@@ -44,6 +44,8 @@ class DataObservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         id: of the request.
         schemas: the fingerprint of each database, by its service, or by `VOLUME/PATH` for SQLite.
         unobserved: why a database may be missing from those.
+        has_ledger: a database that the update's jobs can reach records its migrations where its fingerprint shows them.
+        missing_ledger: in which database a migration of only the rows would go unnoticed.
         file_doubt: why the files that the update can write to are not known to be plain and unchanged.
         rewritten: which existing file the update has changed before it was ready.
         work: what an instance that is not ready yet may still be doing.
@@ -52,6 +54,8 @@ class DataObservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     id: str = ""
     schemas: dict[str, str] = {}
     unobserved: str = ""
+    has_ledger: bool = False
+    missing_ledger: str = ""
     file_doubt: str = ""
     rewritten: str = ""
     work: str = ""
@@ -65,6 +69,8 @@ def merge_observations(id: str, parts: Sequence[DataObservation]) -> DataObserva
         id=id,
         schemas={name: " ".join(digests) for name, digests in schemas.items()},
         unobserved=next((part.unobserved for part in parts if part.unobserved), ""),
+        has_ledger=any(part.has_ledger for part in parts),
+        missing_ledger=next((part.missing_ledger for part in parts if part.missing_ledger), ""),
         file_doubt=next((part.file_doubt for part in parts if part.file_doubt), ""),
         rewritten=next((part.rewritten for part in parts if part.rewritten), ""),
         work=next((part.work for part in parts if part.work), ""),

@@ -1,5 +1,6 @@
 #!/bin/sh -e
 # Describes the schema of each database, and the rows of the tables whose names match $1.
+# lithos/fingerprints/schema.py reads the lines that start with `has-`.
 # Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
 . ./mysql_login.sh
 can_log_in || unavailable
@@ -31,12 +32,15 @@ select routine_schema, routine_name, routine_definition
 from information_schema.routines where routine_schema not in $own;
 select trigger_schema, trigger_name, event_object_table, action_statement
 from information_schema.triggers where trigger_schema not in $own;
+select distinct concat('has-tables ', table_schema) from information_schema.tables where table_schema not in $own;
 SQL
 statements=$(query -r <<SQL
-select concat('checksum table \`', replace(table_schema, '\`', '\`\`'), '\`.\`', replace(table_name, '\`', '\`\`'), '\`;')
-from information_schema.tables
-where table_schema not in $own and table_type = 'BASE TABLE'
-    and lower(table_name) regexp '$1'
+select concat('checksum table ', name, '; select ', quote(marker), ' from ', name, ' limit 1;') from (
+    select concat('\`', replace(table_schema, '\`', '\`\`'), '\`.\`', replace(table_name, '\`', '\`\`'), '\`') as name,
+        concat('has-ledger ', table_schema) as marker
+    from information_schema.tables
+    where table_schema not in $own and table_type = 'BASE TABLE' and lower(table_name) regexp '$1'
+) as ledgers
 SQL
 )
 printf 'set lock_wait_timeout = 2;\n%s\n' "$statements" | query

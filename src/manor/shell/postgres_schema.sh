@@ -1,5 +1,6 @@
 #!/bin/sh -e
 # Describes the schema of each database, and the rows of the tables whose names match $1.
+# lithos/fingerprints/schema.py reads the lines that start with `has-`.
 # Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
 # Partitions and temporary tables are left out, because they come and go without a migration.
 . ./postgres_login.sh
@@ -58,10 +59,16 @@ select current_database(), md5(item) from (
     union all
     select concat_ws(' ', extname, extversion) from pg_extension
 ) as items (item);
+select 'has-tables ' || current_database()
+from pg_class as class join pg_namespace as space on space.oid = relnamespace
+where relkind = 'r' and nspname !~ '^(pg_|information_schema$)' and not exists (
+    select from pg_depend where (classid, objid, deptype) = ('pg_class'::regclass, class.oid, 'e')
+)
+limit 1;
 select format(
     'select current_database(), %L, count(*), sum(hashtext(migration::text)) from %I.%I as migration',
     schemaname || '.' || tablename, schemaname, tablename
-)
+), format('select %L from %I.%I limit 1', 'has-ledger ' || current_database(), schemaname, tablename)
 from pg_tables
 where lower(tablename) ~ :'migrations' and schemaname !~ '^pg_'
 \gexec

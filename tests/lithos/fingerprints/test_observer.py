@@ -2,9 +2,12 @@
 
 import contextlib
 import os
+import shutil
 import socket
 import sqlite3
+import subprocess
 import time
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -18,7 +21,7 @@ REQUEST = DataRequest(id="1", baseline="1", entries={"web-b": ("data",)})
 
 
 class Update:
-    """Plays the master's part. Each step uses a new observer, as after a reload."""
+    """Plays the master's part. With `reloads`, each step uses a new observer."""
 
     def __init__(self, directory):
         self.volume = directory / "data"
@@ -28,6 +31,8 @@ class Update:
         self._started_ns = []
         self._ready = set()
         self.containers = []
+        self.reloads = True
+        self.observers = []
 
     def observe(self):
         observation = self._follow().observe(self.request, self._project())
@@ -49,7 +54,9 @@ class Update:
         return Project(volumes=volumes, containers=self.containers, started_ns=self._started_ns, ready=self._ready)
 
     def _follow(self):
-        observer = ProjectObserver(self._file)
+        if self.reloads or not self.observers:
+            self.observers.append(ProjectObserver(self._file))
+        observer = self.observers[-1]
         observer.follow(self.request, self._project())
         return observer
 
@@ -60,7 +67,9 @@ def update(tmp_path):
     (update.volume / "photos").mkdir()
     (update.volume / "photos/cat.jpg").write_text("cat")
     (update.volume / "app.log").write_text("started\n")
-    return update
+    yield update
+    for observer in update.observers:
+        observer.forget()
 
 
 SCHEMA = """
@@ -107,6 +116,49 @@ def test_only_a_migration_changes_the_fingerprint_of_sqlite(update, mode, stays_
             before = after
 
 
+def run_sql(path, script):
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        database.executescript(script)
+
+
+HOME_MADE = "create table state (level int); insert into state values (1);"
+
+
+@pytest.mark.parametrize(
+    ("script", "has_ledger"),
+    [("", False), ("create table django_migrations (name text)", False), ("pragma user_version = 1", True)],
+)
+def test_each_sqlite_database_that_a_job_mounts_needs_a_ledger_with_an_entry(update, script, has_ledger):
+    update.request = msgspec.structs.replace(REQUEST, job_volumes=("data",))
+    run_sql(update.volume / "first", SCHEMA)
+    run_sql(update.volume / "second", HOME_MADE + script)
+    observation = update.observe()
+    assert observation.has_ledger
+    assert observation.missing_ledger.partition(" has no ")[0] == ("" if has_ledger else "data/second")
+
+
+@pytest.mark.parametrize("mode", ["delete", "wal"])
+@pytest.mark.parametrize(
+    ("ledger", "entrypoint", "is_migration"),
+    [
+        ("", "update state set level = 2", True),
+        ("", "create table if not exists state (level int); select * from state", False),
+        ("pragma user_version = 1", "update state set level = 2", False),
+    ],
+)
+def test_sqlite_without_a_ledger_must_not_be_written_during_the_start(update, mode, ledger, entrypoint, is_migration):
+    path = update.volume / "db"
+    run_sql(path, f"pragma journal_mode = {mode}; {HOME_MADE} {ledger}")
+    assert not update.observe().missing_ledger
+    run_sql(path, "insert into state values (7)")
+    update.start_successor()
+    with contextlib.closing(sqlite3.connect(path)) as database:
+        database.executescript(entrypoint)
+        update.become_ready()
+        database.executescript("insert into state values (8)")
+    assert update.observe().rewritten.startswith("'db' in the volume `data`") == is_migration
+
+
 def test_a_corrupt_sqlite_database_is_unobserved(update):
     (update.volume / "db").write_bytes(b"SQLite format 3\0".ljust(4096, b"x"))
     observation = update.observe()
@@ -140,6 +192,60 @@ def test_a_file_that_a_migration_can_have_changed_counts(update):
     (update.volume / "photos/cat.jpg").write_text("a new format")
     update.start_successor()
     assert "cat.jpg" in update.observe().rewritten
+
+
+@pytest.fixture
+def migrating(update):
+    """An update with a job. This process is the old release, and any other is the job."""
+    update.request = msgspec.structs.replace(REQUEST, job_volumes=("data",))
+    update.reloads = False
+    update.containers = [Container("web", Path("old"), [os.getpid()])]
+    (update.volume / "photos/dog.jpg").write_text("dog")
+    update.observe()
+    return update
+
+
+UPLOADS = {
+    "in place": CHANGES["written"],
+    "deleted": CHANGES["deleted"],
+    "renamed over": lambda path: (path.with_name("tmp").write_text("tiger"), path.with_name("tmp").replace(path)),
+}
+
+
+@pytest.mark.parametrize("upload", UPLOADS)
+@pytest.mark.parametrize(
+    ("job", "rewritten"),
+    [
+        ("cat cat.jpg > new.jpg", ""),
+        ("echo converted > cat.jpg", "'photos/cat.jpg'"),
+        ("sed -i s/cat/converted/ cat.jpg", "'photos/cat.jpg'"),
+        ("rm dog.jpg", "'photos/dog.jpg'"),
+    ],
+)
+def test_what_only_the_old_release_has_changed_during_a_migration_does_not_count(migrating, upload, job, rewritten):
+    subprocess.run(["sh", "-c", job], cwd=migrating.volume / "photos", check=True)
+    UPLOADS[upload](migrating.volume / "photos/cat.jpg")
+    migrating.containers = []
+    migrating.start_successor()
+    assert migrating.observe().rewritten.partition(" ")[0] == rewritten
+
+
+@pytest.mark.parametrize("gap", ["reload", "overflow", "new directory", "new container"])
+def test_a_change_counts_unless_all_of_its_writers_are_known_to_be_old(migrating, gap):
+    photos = migrating.volume / "photos"
+    if gap == "new container":
+        migrating.containers = [Container("web", Path("new"), [os.getpid()])]
+        migrating.start_successor()
+    (photos / "cat.jpg").write_text("tiger")
+    migrating.reloads = gap == "reload"
+    if gap == "overflow":
+        for number in range(int(Path("/proc/sys/fs/fanotify/max_queued_events").read_text())):
+            os.link(migrating.volume / "app.log", photos / str(number))
+            os.unlink(photos / str(number))
+    if gap == "new directory":
+        shutil.rmtree(photos)
+        photos.mkdir()
+    assert migrating.observe().rewritten.startswith("'photos/")
 
 
 def test_new_files_logs_and_modes_are_work_but_no_migration(update):

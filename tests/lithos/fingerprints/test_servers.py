@@ -109,6 +109,22 @@ def server(request, machine):
         machine.stop()
 
 
+def test_each_database_with_tables_needs_a_ledger_with_an_entry(server):
+    server.run("create database reports")
+    steps = {
+        "select 1": True,
+        "create table state (level int); insert into state values (1)": False,
+        "create table schema_migrations (version int)": False,
+        "insert into schema_migrations values (1)": True,
+    }
+    for statements, is_covered in steps.items():
+        server.run(statements, "reports")
+        observation = wait_until(lambda: (found := server.observe()).schemas and found, server.observe)
+        assert observation.has_ledger
+        database = observation.missing_ledger.partition(" has no ")[0]
+        assert database == ("" if is_covered else "the database 'reports' in db"), statements
+
+
 def test_only_a_migration_changes_the_fingerprint_and_a_running_one_is_work(server):
     before = server.fingerprint()
     assert not server.observe().unobserved

@@ -1,5 +1,6 @@
 """Observe a project's data, so that the leader can tell whether an earlier release can still read it.
 
-`servers.py` and `sqlite.py` take the fingerprints of schemas, `volume_scan.py` lists files, and `outside.py` looks for
-databases elsewhere. `observer.py` combines them. Nothing here writes to a database.
+`servers.py` and `sqlite.py` take the fingerprints of schemas, `volume_scan.py` lists files, `writers.py` tells who
+changed them, and `outside.py` looks for databases elsewhere. `observer.py` combines them.
+Nothing here writes to a database.
 """

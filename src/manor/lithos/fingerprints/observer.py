@@ -1,12 +1,14 @@
 """Observe one project's data on this node, and remember what its update has done to the files.
 
 The files are listed before the update, and compared with that list when each new service becomes ready. What it
-rewrites from then on is its ordinary work.
+rewrites from then on is its ordinary work, and so is what the old release rewrites meanwhile. A SQLite database without
+a ledger is treated like a plain file, because any write before that moment may be a migration.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import posixpath
 import time
@@ -30,8 +32,10 @@ from manor.lithos.fingerprints.volume_scan import (
     VolumeScan,
     files_open_for_update,
     find_rewritten,
+    is_sqlite_written,
     scan_volume,
 )
+from manor.lithos.fingerprints.writers import Processes, WriterLog
 from manor.lithos.instance.live_tree import opened_path
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.stores.usage import one_process_each
@@ -70,6 +74,10 @@ class Project:
     started_ns: Collection[tuple[str, int]] = ()
     ready: Collection[str] = ()
 
+    @property
+    def processes(self) -> Processes:
+        return {container.files: container.pids for container in self.containers}
+
 
 class _Baseline(msgspec.Struct, kw_only=True):
     """It is stored, because lithos may reload during an update."""
@@ -77,16 +85,18 @@ class _Baseline(msgspec.Struct, kw_only=True):
     id: str
     listed_ns: int
     listings: dict[str, Listing]
+    without_ledger: dict[str, list[str]] = {}  # volume -> such SQLite databases
     started_ns: dict[str, int] = {}  # entry -> its first start
     compared: list[str] = []  # the entries that have become ready
     rewritten: str = ""
 
 
 class ProjectObserver:
-    """Its methods block."""
+    """Observes one project. Its methods block."""
 
     def __init__(self, file: Path) -> None:
         self._file = file
+        self._writers: dict[str, WriterLog] = {}  # by volume
         self._baseline: _Baseline | None = None
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._baseline = msgspec.msgpack.decode(file.read_bytes(), type=_Baseline)
@@ -99,6 +109,8 @@ class ProjectObserver:
         if baseline.id != request.baseline:
             self.forget()
             return
+        for writers in self._writers.values():
+            writers.catch_up(project.processes)
         known = len(baseline.started_ns), len(baseline.compared)
         for entry, started_ns in sorted(project.started_ns):
             if request.entries.get(entry) and started_ns >= baseline.listed_ns:
@@ -106,13 +118,16 @@ class ProjectObserver:
         for entry in sorted(baseline.started_ns.keys() & set(project.ready) - set(baseline.compared)):
             # After a failure, the next request compares them.
             with contextlib.suppress(Unobservable):
-                for name, top, scan in _scan(project, request.entries[entry]):
-                    _compare(baseline, request, name, top, scan)
+                for name, top, scan in _scan(project, request.entries[entry], {}):
+                    self._compare(request, project, name, top, scan)
                 baseline.compared.append(entry)
         if known != (len(baseline.started_ns), len(baseline.compared)):
             self._store()
 
     def forget(self) -> None:
+        for writers in self._writers.values():
+            writers.close()
+        self._writers.clear()
         self._baseline = None
         with contextlib.suppress(OSError):
             self._file.unlink()
@@ -130,22 +145,45 @@ class ProjectObserver:
         self, request: DataRequest, project: Project, running: Collection[RunningServer]
     ) -> Iterator[DataObservation]:
         is_first = request.id == request.baseline and self._baseline is None
-        baseline = _Baseline(id=request.id, listed_ns=time.time_ns(), listings={}) if is_first else self._baseline
+        if is_first:
+            self._baseline = _Baseline(id=request.id, listed_ns=time.time_ns(), listings={})
+            written = request.written_volumes & project.volumes.keys()
+            self._writers = {name: WriterLog(project.processes) for name in written}
+        baseline = self._baseline
         try:
-            for name, top, scan in _scan(project, project.volumes):
+            for name, top, scan in _scan(project, project.volumes, self._writers if is_first else {}):
                 if name in request.written_volumes:
                     if baseline is not None and is_first:
                         baseline.listings[name] = scan.files
                     elif baseline is not None:
-                        _compare(baseline, request, name, top, scan)
+                        self._compare(request, project, name, top, scan)
                     yield _judge_files(request, baseline, name, scan)
-                yield from _observe_databases(name, top, scan, running)
+                yield from _find_unserved(name, top, scan, running)
+                yield from _observe_sqlite(request, baseline if is_first else None, name, top, scan)
         except Unobservable as error:
             yield DataObservation(unobserved=str(error), file_doubt=str(error))
-        self._baseline = baseline
         if baseline is not None:
             self._store()
             yield DataObservation(rewritten=baseline.rewritten)
+
+    def _compare(self, request: DataRequest, project: Project, name: str, top: int, scan: VolumeScan) -> None:
+        """Record a file of a volume that the update may have rewritten before it was ready."""
+        baseline = self._baseline
+        assert baseline is not None
+        since_ns = _suspect_since_ns(baseline, request, name)
+        if baseline.rewritten or since_ns is None:
+            return
+        files = find_rewritten(top, baseline.listings.get(name, {}), scan.files, since_ns)
+        if (writers := self._writers.get(name)) is not None:
+            writers.catch_up(project.processes)
+            files = itertools.filterfalse(writers.is_old_release_only, files)
+        databases = (path for path in baseline.without_ledger.get(name, ()) if is_sqlite_written(top, path, since_ns))
+        try:
+            path = next(itertools.chain(files, databases), None)
+        except OSError as error:
+            raise Unobservable(f"the volume `{name}` cannot be read") from error
+        if path is not None:
+            baseline.rewritten = f"{path!a} in the volume `{name}` was rewritten before the release was ready"
 
     def _store(self) -> None:
         try:
@@ -157,37 +195,30 @@ class ProjectObserver:
                 self._file.unlink()
 
 
-def _scan(project: Project, names: Collection[str]) -> Iterator[tuple[str, int, VolumeScan]]:
+def _scan(project: Project, names: Collection[str], new_logs: Mapping[str, WriterLog]) -> Iterator[tuple[str, int, VolumeScan]]:
     """Yield those of the volumes that are on this node, each with a descriptor. Raises Unobservable."""
     left_s = SCAN_WITHIN_S
     in_use = files_open_for_update(pid for container in project.containers for pid in container.pids)
     for name in sorted(project.volumes.keys() & set(names)):
+        watch = new_logs[name].watch if name in new_logs else None
         began_at = time.monotonic()
         try:
             with closing_fd(os.open(project.volumes[name](), os.O_PATH | os.O_DIRECTORY)) as top:
-                scan = scan_volume(top, name, in_use, began_at + left_s)
+                scan = scan_volume(top, name, in_use, began_at + left_s, watch)
                 left_s -= time.monotonic() - began_at
                 yield name, top, scan
         except (OSError, ManorError) as error:
             raise Unobservable(f"the volume `{name}` cannot be read") from error
 
 
-def _compare(baseline: _Baseline, request: DataRequest, name: str, top: int, scan: VolumeScan) -> None:
-    """Record a file that was rewritten by a writer of the volume which has not been ready yet."""
+def _suspect_since_ns(baseline: _Baseline, request: DataRequest, name: str) -> int | None:
+    """Return from when a write to a volume may be a migration. None if no job or unready writer has started."""
     writers = [entry for entry, volumes in request.entries.items() if name in volumes]
     unready = [entry for entry in writers if entry not in baseline.compared]
     starts = [baseline.started_ns[entry] for entry in unready if entry in baseline.started_ns]
-    # Before the first start, it was the old release that wrote. A migration runs beside that, so then all counts.
-    if name in request.job_volumes and (not writers or len(unready) == len(writers)):
+    if name in request.job_volumes and len(unready) == len(writers):
         starts.append(baseline.listed_ns)
-    if baseline.rewritten or not starts:
-        return
-    try:
-        path = find_rewritten(top, baseline.listings.get(name, {}), scan.files, min(starts) - _FILE_CLOCK_LAG_NS)
-    except OSError as error:
-        raise Unobservable(f"the volume `{name}` cannot be read") from error
-    if path is not None:
-        baseline.rewritten = f"{path!a} in the volume `{name}` was rewritten before the release was ready"
+    return min(starts) - _FILE_CLOCK_LAG_NS if starts else None
 
 
 def _judge_files(request: DataRequest, baseline: _Baseline | None, name: str, scan: VolumeScan) -> DataObservation:
@@ -206,13 +237,19 @@ def _judge_files(request: DataRequest, baseline: _Baseline | None, name: str, sc
     return DataObservation(file_doubt=doubt, work=work)
 
 
-def _observe_databases(
+def _find_unserved(
     name: str, top: int, scan: VolumeScan, running: Collection[RunningServer]
 ) -> Iterator[DataObservation]:
-    """Yield the fingerprints of a volume's SQLite files, and name the data directories that no server has open."""
+    """Name a volume's data directories that no server has open."""
     for path, engine in scan.directories.items():
         if engine in SERVERS and engine not in _SCHEMALESS and not _is_served(top, path, running):
             yield DataObservation(unobserved=f"no server runs on the data of {engine.name} in `{name}`")
+
+
+def _observe_sqlite(
+    request: DataRequest, new_baseline: _Baseline | None, name: str, top: int, scan: VolumeScan
+) -> Iterator[DataObservation]:
+    """Yield the fingerprints of a volume's SQLite files, and note in a new baseline which count as plain files."""
     if len(scan.sqlite) > _SQLITE_FILES_MAX:
         yield DataObservation(unobserved=f"the volume `{name}` has too many SQLite databases to check")
         return
@@ -220,11 +257,23 @@ def _observe_databases(
         shown = ascii(f"{name}/{path}")[1:-1]
         try:
             with opened_path(top, posixpath.dirname(path) or ".") as directory:
-                schemas = {} if directory is None else {shown: sqlite_fingerprint(directory, f"{name}/{path}")}
+                if directory is None:
+                    continue
+                fingerprint = sqlite_fingerprint(directory, f"{name}/{path}")
         except (Unobservable, OSError):
             yield DataObservation(unobserved=f"the SQLite database {shown} cannot be read")
-        else:
-            yield DataObservation(schemas=schemas)
+            continue
+        yield DataObservation(schemas={shown: fingerprint.digest})
+        if name in request.job_volumes:
+            # A job runs beside the old release, so the time of a write does not tell whose it is.
+            yield DataObservation(has_ledger=True) if fingerprint.has_ledger else _missing_ledger(shown)
+        elif new_baseline is not None and not fingerprint.has_ledger:
+            new_baseline.without_ledger.setdefault(name, []).append(path)
+
+
+def _missing_ledger(database: str) -> DataObservation:
+    reason = f"{database} has no migration table that manor knows, so a data migration would go unnoticed"
+    return DataObservation(missing_ledger=reason)
 
 
 def _is_served(top: int, path: str, running: Collection[RunningServer]) -> bool:
@@ -249,4 +298,6 @@ def _observe_container(
             work = str(error) if isinstance(error, ServerBusy) else ""
             yield DataObservation(unobserved=str(error), work=work)
         else:
-            yield DataObservation(schemas={service: fingerprint})
+            yield DataObservation(schemas={service: fingerprint.digest}, has_ledger=fingerprint.has_ledger)
+            for database in fingerprint.without_ledger:
+                yield _missing_ledger(f"the database {database!a} in {service}")

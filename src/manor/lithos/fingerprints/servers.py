@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
+from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, BLOCK_BYTES, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_script
@@ -36,7 +36,7 @@ def schema_command(engine: str, starting_addresses: Collection[str]) -> list[str
     return ["/bin/sh", "-ec", shell_script(SCRIPTS[engine]), "sh", *arguments]
 
 
-def read_fingerprint(service: str, output: Output) -> str:
+def read_fingerprint(service: str, output: Output) -> Fingerprint:
     """Return the fingerprint in that command's output. Raises Unobservable."""
     if output.status == _BUSY:
         raise ServerBusy(f"a migration is running in {service}")
@@ -44,10 +44,10 @@ def read_fingerprint(service: str, output: Output) -> str:
         raise Unobservable(f"{service} has no client, or accepts no login from its variables")
     if output.status != 0:
         raise Unobservable(f"the schema of {service} cannot be read")
-    return digest_of(output.content)
+    return fingerprint_of(output.content)
 
 
-def server_fingerprint(files: Path, service: str, engine: str, starting_addresses: Collection[str]) -> str:
+def server_fingerprint(files: Path, service: str, engine: str, starting_addresses: Collection[str]) -> Fingerprint:
     """Return the fingerprint of the server in the container with these runtime files. Raises Unobservable."""
     if engine not in SCRIPTS:
         raise Unobservable(f"manor cannot read the schema of {engine} in {service}")

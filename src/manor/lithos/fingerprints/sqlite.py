@@ -17,7 +17,9 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 from urllib.parse import quote
 
-from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Unobservable, digest_of
+import msgspec
+
+from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
 
 if TYPE_CHECKING:
     import sqlite3
@@ -27,26 +29,29 @@ _ATTEMPTS: Final = 5
 _CAPABILITY_VERSION: Final = 0x2008_0522
 
 
-def sqlite_fingerprint(directory: int, path: str) -> str:
+def sqlite_fingerprint(directory: int, path: str) -> Fingerprint:
     """Return the fingerprint of a file in an open directory. `path` ends with its name. Raises Unobservable."""
     command = [sys.executable, "-Im", __name__, str(directory), posixpath.basename(path)]
     # The output decides, because the master may reap the process before its status is read.
-    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired, msgspec.DecodeError):
         output = subprocess.run(command, pass_fds=[directory], capture_output=True, timeout=READ_WITHIN_S).stdout
-        if re.fullmatch(rb"[0-9a-f]+\n", output):
-            return output.decode().strip()
+        return msgspec.json.decode(output, type=Fingerprint)
     raise Unobservable(f"the SQLite database {path!a} cannot be read")
 
 
-def _describe(database: sqlite3.Connection) -> Iterator[object]:
+def _describe(database: sqlite3.Connection) -> Iterator[str]:
     database.execute("begin")
-    yield database.execute("pragma user_version").fetchone()
+    [user_version] = database.execute("pragma user_version").fetchone()
+    ledger = [user_version] if user_version else []
     schema = database.execute(r"select type, name, sql from sqlite_master where name not like 'sqlite\_%' escape '\'")
     for kind, name, statement in schema.fetchall():
-        yield statement
+        yield ascii(statement)
         if kind == "table" and re.search(MIGRATION_TABLES, name.lower()):
             quoted = name.replace('"', '""')
-            yield from ((name, row) for row in database.execute(f'select * from "{quoted}"'))
+            ledger += [(name, row) for row in database.execute(f'select * from "{quoted}"')]
+    yield from map(ascii, ledger)
+    if ledger:
+        yield "has-ledger main"
 
 
 def _is_closed_in_wal_mode(name: str) -> bool:
@@ -83,9 +88,9 @@ def _main(directory: int, name: str) -> None:
             contextlib.suppress(sqlite3.Error),
             contextlib.closing(sqlite3.connect(uri, timeout=_LOCK_AWAITED_S, uri=True)) as database,
         ):
-            description = "\n".join(map(ascii, _describe(database)))
+            description = "\n".join(_describe(database))
             if not is_closed or (_is_closed_in_wal_mode(name) and os.stat(name).st_ctime_ns == changed_ns):
-                print(digest_of(description.encode()))
+                sys.stdout.buffer.write(msgspec.json.encode(fingerprint_of(description.encode())))
                 return
 
 

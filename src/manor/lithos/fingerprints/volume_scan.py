@@ -7,7 +7,7 @@ import os
 import posixpath
 import stat
 import time
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -61,8 +61,15 @@ def files_open_for_update(pids: Iterable[int]) -> set[tuple[int, int]]:
     return files
 
 
-def scan_volume(top: int, name: str, in_use: Container[tuple[int, int]], deadline: float) -> VolumeScan:
-    """`in_use` are the `files_open_for_update`. Raises Unobservable after the monotonic `deadline`, or OSError."""
+def scan_volume(
+    top: int, name: str, in_use: Container[tuple[int, int]], deadline: float, watch: Callable[[int], None] | None
+) -> VolumeScan:
+    """List a volume. Raises Unobservable after the monotonic `deadline`, or OSError.
+
+    Args:
+        in_use: the `files_open_for_update`.
+        watch: gets each directory of plain files, before they are examined.
+    """
     scan = VolumeScan()
     held = []
     waiting = ["."]
@@ -77,6 +84,8 @@ def scan_volume(top: int, name: str, in_use: Container[tuple[int, int]], deadlin
             if engine is not None:
                 scan.directories[path] = engine
                 continue
+            if watch is not None:
+                watch(directory)
             if servers_in(entries):
                 scan.other_store = path
             prefix = "" if path == "." else f"{path}/"
@@ -115,10 +124,19 @@ def _add_file(scan: VolumeScan, top: int, path: str, status: os.stat_result) -> 
         scan.files[os.fsencode(path)] = hash((status.st_size, status.st_mtime_ns))
 
 
-def find_rewritten(top: int, before: Mapping[bytes, int], now: Mapping[bytes, int], since_ns: int) -> str | None:
-    """Return a listed file that was changed, moved or deleted at that time or later. Raises OSError."""
+def find_rewritten(top: int, before: Mapping[bytes, int], now: Mapping[bytes, int], since_ns: int) -> Iterator[str]:
+    """Yield the listed files that were changed, moved or deleted at that time or later. Raises OSError."""
     changed = (os.fsdecode(path) for path, stamp in before.items() if now.get(path) != stamp)
-    return next((path for path in changed if _last_change_ns(top, path) >= since_ns), None)
+    return (path for path in changed if _last_change_ns(top, path) >= since_ns)
+
+
+def is_sqlite_written(top: int, path: str, since_ns: int) -> bool:
+    """Return whether a database was written at that time or later. A reader creates an empty log. Raises OSError."""
+    for suffix in ("", "-wal"):
+        with opened_path(top, path + suffix) as file:
+            if file is not None and (status := os.fstat(file)).st_size and status.st_mtime_ns >= since_ns:
+                return True
+    return False
 
 
 def _last_change_ns(top: int, path: str) -> int:

@@ -27,12 +27,12 @@ from manor.lithos.validation.results import Instance
 from manor.model.data_observation import DataObservation, DataRequest
 from manor.model.network.service_map import ServiceMap
 from manor.volumes.attached import replicated_path
-from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
+from manor.lithos.own_volumes import own_volumes_of
+from manor.model.schedule import ENTRY_SUFFIX
 
 if TYPE_CHECKING:
     from manor.lithos.fingerprints.observer import Project, ProjectObserver
 
-_ENTRY_SUFFIX: Final = re.compile(r"-[ab](-[0-9]+)?\Z")  # as the scheduler names them
 _SERVING: Final = ("ready", "completed")
 
 
@@ -174,7 +174,7 @@ class DataObserver:
                 yield from (address for backend in service.backends.values() for address in backend.addresses)
 
     def _volume_path(self, sandbox: str, name: str) -> Path:
-        own = read_own_volumes(Path(self._host.config.services_file).with_name(OWN_VOLUMES_FILE))
+        own = own_volumes_of(self._host.config)
         volumes_dir = self._sandboxes.get(sandbox, SandboxConfig()).volumes_dir
         if volumes_dir is None:
             raise ManorError(f"the sandbox `{sandbox}` has no volumes")
@@ -182,4 +182,4 @@ class DataObserver:
 
 
 def _service_of(entry: str) -> str:
-    return _ENTRY_SUFFIX.sub("", entry)
+    return re.sub(rf"{ENTRY_SUFFIX}\Z", "", entry)
