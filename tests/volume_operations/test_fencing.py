@@ -353,8 +353,10 @@ def test_later_writes_to_a_stale_copy_are_named_before_it_is_deleted(tmp_path, l
     assert ("the live copy lacks those writes" in said) == is_written
 
 
-def test_a_stale_copy_that_is_the_last_one_is_not_deleted(tmp_path):
+@pytest.mark.parametrize("pin", [{}, {"continuous": {"spans": [{"since": 1, "until": 2}]}}])
+def test_a_stale_copy_that_is_the_last_one_is_not_deleted(tmp_path, pin):
     nodes = Nodes(tmp_path)
+    nodes.pin.update(pin)
     nodes.states["new"] = "dead"
     with pytest.raises(ManorError, match="`manor volumes promote shop/data old`"):
         check_deletion(nodes, 0)
