@@ -15,14 +15,15 @@ from pathlib import Path
 from typing import Final
 
 from manor.backup import databases, inside, isolated
-from manor.backup.databases import Server, shell
+from manor.backup.databases import Server
 from manor.backup.dumps import listening_addresses
 from manor.backup.model import BackupFailed, Target
 from manor.backup.paused_copy import find_sqlite_files
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
 from manor.config.program_errors import without_middle
 from manor.lithos.formats.state import Record
+from manor.shell import shell_command
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 
 _CHECK_WITHIN_S: Final = 4 * 3600.0
 _RETRY_AFTER_S: Final = 1.0
@@ -34,7 +35,9 @@ def check_server(target: Target, container: Record, server: Server) -> str:
         was_serving = _is_serving(target, container, server)  # a health check may pass during crash recovery
         output = inside.OutputHead()
         try:
-            ended = inside.run(target, container, shell(server.check), write=output.write, within_s=_CHECK_WITHIN_S)
+            ended = inside.run(
+                target, container, shell_command(server.check), write=output.write, within_s=_CHECK_WITHIN_S
+            )
         except BackupFailed as error:  # MongoDB and MySQL exit when they read a corrupt page
             ended = inside.Ended(1, str(error))
         name, _, findings = output.content.decode(errors="replace").partition("\n")
@@ -52,7 +55,7 @@ def check_server(target: Target, container: Record, server: Server) -> str:
 def _is_serving(target: Target, container: Record, server: Server) -> bool:
     if not listening_addresses(container) or databases.is_starting(container):
         return False
-    return server.ping is None or inside.run(target, container, shell(server.ping), within_s=60).status != 1
+    return server.ping is None or inside.run(target, container, shell_command(server.ping), within_s=60).status != 1
 
 
 def check_sqlite_files(volume: Path) -> list[str]:

@@ -96,10 +96,6 @@ def is_starting(container: Record) -> bool:
     return False
 
 
-def shell(script: str, *arguments: str) -> list[str]:
-    return ["/bin/sh", "-ec", script, "sh", *arguments]
-
-
 def dump_form(head: bytes) -> str:
     """Return what a dump is: a PostgreSQL `archive`, SQL that creates databases (`cluster`), or other `sql`."""
     if is_postgres_archive(head):

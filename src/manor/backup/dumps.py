@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO, Final
 
 from manor.backup import databases, inside, isolated
-from manor.backup.databases import Server, find_servers, shell
+from manor.backup.databases import Server, find_servers
 from manor.backup.dump_coverage import files_beside, require_covered, require_tables
 from manor.backup.dump_files import read_head, require_complete
 from manor.backup.loader import Loader
@@ -22,6 +22,7 @@ from manor.kernel.process import set_parent_death_signal
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
+from manor.shell import shell_command
 from manor.volumes.capture import SILENCE_MAX_S, CaptureFailed, capture, local_dump_command
 from manor.volumes.dump_check import is_sqlite_dump
 
@@ -53,7 +54,7 @@ def by_own_program(target: Target, servers: Mapping[str, Server], reason: Backup
         raise reason
     if (other := file_beside(target.path, next(iter(servers)))) is not None:
         raise BackupFailed("method", f"{reason} (a dump would leave out {other!r}; move that to another volume)")
-    words = shell(server.dump)
+    words = shell_command(server.dump)
 
     def stream(sink: IO[bytes]) -> None:
         try:
@@ -173,7 +174,7 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
         is_listening, servers = _is_listening(container), find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
         if (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container):
-            pings = [shell(server.ping) for server in servers.values() if server.ping]
+            pings = [shell_command(server.ping) for server in servers.values() if server.ping]
             if all(inside.run(target, container, ping, within_s=60).status == 0 for ping in pings):
                 return servers
         time.sleep(isolated.POLL_S)

@@ -12,13 +12,13 @@ from pathlib import Path
 from typing import IO, Final
 
 from manor.backup import dump_files, inside
-from manor.backup.databases import MYSQL, POSTGRES, Server, dump_form, shell
+from manor.backup.databases import MYSQL, POSTGRES, Server, dump_form
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, Target
 from manor.backup.postgres_roles import RoleFinder
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.lithos.formats.state import Record
-from manor.shell import shell_script
+from manor.shell import shell_command, shell_script
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 
 _LINE_BYTES_MAX: Final = 1 << 16
 
@@ -61,7 +61,7 @@ class Loader:
             self._create_roles(finder)
             if form == "archive" and finder.creates_public_schema:  # pg_restore would stop, since that exists
                 form = "archive-as-sql"
-        self._feed(shell(self.server.load, form), f"the client of {self.server.name}")
+        self._feed(shell_command(self.server.load, form), f"the client of {self.server.name}")
 
     def _load_with_command(self, command: Sequence[str]) -> None:
         """Feed the dump to the volume's `restore` command.
@@ -86,7 +86,7 @@ class Loader:
         finder = RoleFinder()
         if dump_form(dump_files.read_head(self.dump)) == "archive":
             with dump_files.unpacked_copy(self.dump) as archive:
-                as_sql = shell("exec pg_restore --create --file=-")
+                as_sql = shell_command("exec pg_restore --create --file=-")
                 inside.run(self.target, self.container, as_sql, source=archive, write=finder.write)
         else:
             for block in dump_files.read_blocks(self.dump):
@@ -109,7 +109,7 @@ class Loader:
     def _run_script(self, script: str, *arguments: str) -> bytes | None:
         """Return its output, or None if the container lacks what it needs."""
         output = inside.OutputHead()
-        ended = inside.run(self.target, self.container, shell(script, *arguments), write=output.write)
+        ended = inside.run(self.target, self.container, shell_command(script, *arguments), write=output.write)
         if ended.status in (UNAVAILABLE, NO_SHELL):
             return None
         ended.require_success("setting up the database for the dump")

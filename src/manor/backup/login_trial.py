@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import Final
 
 from manor.backup import databases, inside
-from manor.backup.databases import MYSQL, POSTGRES, Server, shell
+from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import LoginTrial, RefusedLogins, Target
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master, sandbox_of
 from manor.lithos.validation.secrets import BadSecret, decrypt_texts, sandbox_keys
-from manor.shell import shell_script
+from manor.shell import shell_command, shell_script
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 from manor.volumes.engines import LOGIN_VARIABLES
 
 _SCRIPTS: Final = {POSTGRES: "postgres_try_logins", MYSQL: "mysql_try_logins"}
@@ -53,7 +53,7 @@ def _find_refused(target: Target, container: Record, server: Server, variables: 
     if variables is not None:
         lines = [f"unset {name}" for name in LOGIN_VARIABLES]
         lines += [f"{name}={shlex.quote(variables[name])}" for name in LOGIN_VARIABLES if name in variables]
-    words = shell(f'eval "$(cat)"{shell_script(_SCRIPTS[server])}', container.address or "127.0.0.1")
+    words = shell_command(f'eval "$(cat)"{shell_script(_SCRIPTS[server])}', container.address or "127.0.0.1")
     output = inside.OutputHead()
     with open(os.memfd_create("logins"), "wb", buffering=0) as file:
         file.write("\n".join(lines).encode())

@@ -15,9 +15,8 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from manor.backup import inside, isolated
-from manor.backup.databases import MYSQL, POSTGRES, Server, shell
+from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupSnapshot, Target
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
@@ -26,7 +25,8 @@ from manor.lithos.formats.state import Record
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import BadSecret
-from manor.shell import shell_script
+from manor.shell import shell_command, shell_script
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 from manor.volumes.engines import LOGIN_VARIABLES
 
 _POSTGRES_USERS: Final = ("POSTGRES_USER", "POSTGRESQL_USERNAME", "POSTGRESQL_USER", "POSTGRES_USERNAME")
@@ -104,7 +104,7 @@ def mysql_variables(target: Target, service: Instance, directory: str) -> dict[s
 def set_logins(target: Target, container: Record, server: Server, former_user: str) -> str:
     """Set the logins in an isolated copy, and return their names. Raises ManorError, OSError."""
     output = inside.OutputHead()
-    words = shell(shell_script(_SCRIPTS[server]), former_user)
+    words = shell_command(shell_script(_SCRIPTS[server]), former_user)
     ended = inside.run(target, container, words, write=output.write, within_s=_SET_WITHIN_S)
     if ended.status in (UNAVAILABLE, NO_SHELL):
         raise ManorError("its image has no client, or the server still asks for the old password")

@@ -10,7 +10,7 @@ import sqlite3
 import sys
 from typing import Final
 
-from manor.backup.script_statuses import UNAVAILABLE
+from manor.shell.statuses import UNAVAILABLE
 
 _NOBODY: Final = 65534
 

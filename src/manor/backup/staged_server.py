@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from manor.backup import databases, inside, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous.wal_files import read_control
-from manor.backup.databases import MYSQL, POSTGRES, Server, shell
+from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
 from manor.config.errors import ManorError
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
-from manor.shell import shell_script
+from manor.shell import shell_command, shell_script
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +105,7 @@ def _await_recovery(database: _Database, container: Record, recovery: Recovery, 
 
 
 def _await_connections(database: _Database, container: Record) -> None:
-    ping = shell(shell_script("postgres_ping" if database.server is POSTGRES else "mysql_ping"))
+    ping = shell_command(shell_script("postgres_ping" if database.server is POSTGRES else "mysql_ping"))
     started_at = time.monotonic()
     while True:
         has_started = _runs_on_it(database, container) and not databases.is_starting(container)

@@ -8,10 +8,10 @@ cgroups.py                       cgroup v1, v2 and hybrid
 files.py, file_systems.py        atomic writes, tree removal, locks and syncfs
 rooted_paths.py                  path resolution confined to a directory (openat2)
 fs_credentials.py                per-thread filesystem credentials
-inotify.py                       file change notification
+inotify.py, fanotify.py          file change notification
 netlink.py, vxlan.py             bridges, veth pairs and tunnels, made with rtnetlink.py
 conntrack.py                     tracked connections; netlink_messages.py has the framing for both
-tcp_sockets.py                   the listening sockets of a process
+tcp_sockets.py                   the TCP sockets of a process
 packet_tap.py                    copies of the packets that begin an HTTP stream
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs

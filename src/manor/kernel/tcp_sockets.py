@@ -10,7 +10,19 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-_LISTEN: Final = "0A"  # include/net/tcp_states.h
+# include/net/tcp_states.h
+FIN_WAIT2: Final = "05"
+TIME_WAIT: Final = "06"
+LISTEN: Final = "0A"
+
+
+class TcpSocket(NamedTuple):
+    """A row of a table, in the kernel's notation. `address_of` and `port_of` decode its endpoints."""
+
+    local: str
+    remote: str
+    state: str
+    inode: str
 
 
 class ListeningSocket(NamedTuple):
@@ -21,14 +33,19 @@ class ListeningSocket(NamedTuple):
 def listening_sockets(pid: int) -> Iterator[ListeningSocket]:
     """Nothing if the process has exited."""
     for table in tcp_tables(str(pid)):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/net/{table}") as file:
-            file.readline()
-            for line in file:
-                _, local, _, state, *_ = line.split()
-                if state != _LISTEN:  # the kernel lists those first
+        with contextlib.suppress(OSError):
+            for socket in read_sockets(str(pid), table):
+                if socket.state != LISTEN:  # the kernel lists those first
                     break
-                address, _, port = local.partition(":")
-                yield ListeningSocket(int(port, 16), _is_loopback(address))
+                yield ListeningSocket(port_of(socket.local), address_of(socket.local).is_loopback)
+
+
+def read_sockets(pid: str, table: str) -> Iterator[TcpSocket]:
+    """Yield the rows of a process's `tcp` or `tcp6`. Raises OSError."""
+    with open(f"/proc/{pid}/net/{table}") as file:
+        file.readline()
+        for _, local, remote, state, _, _, _, _, _, inode, *_ in map(str.split, file):
+            yield TcpSocket(local, remote, state, inode)
 
 
 def tcp_tables(pid: str) -> Iterator[str]:
@@ -39,8 +56,13 @@ def tcp_tables(pid: str) -> Iterator[str]:
                 yield table
 
 
-def _is_loopback(text: str) -> bool:
-    """`text`: an address as 32-bit words in hexadecimal, each in the machine's byte order."""
+def port_of(endpoint: str) -> int:
+    return int(endpoint.partition(":")[2], 16)
+
+
+def address_of(endpoint: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
+    """Decode an address of 32-bit words in hexadecimal, each in the machine's byte order."""
+    text = endpoint.partition(":")[0]
     words = (int(text[start : start + 8], 16).to_bytes(4, sys.byteorder) for start in range(0, len(text), 8))
     address = ipaddress.ip_address(b"".join(words))
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
+    return getattr(address, "ipv4_mapped", None) or address

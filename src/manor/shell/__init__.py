@@ -25,4 +25,9 @@ def shell_script(name: str) -> str:
     return "\n" + text.replace("@OLDER_RELEASES@", releases)
 
 
+def shell_command(script: str, *arguments: str) -> list[str]:
+    """Return the command that runs a script's text in a container."""
+    return ["/bin/sh", "-ec", script, "sh", *arguments]
+
+
 PRINT_NODE_NAME: Final = f"{{{shell_script('node_name')}node_name\n}}"

@@ -18,6 +18,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.archives import check_archive
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.attached import attached_path, default_local_path
+from manor.volumes.replaced import set_aside_at
 from manor.volumes.space import Space, require_space_inside
 
 _PACK: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls", "--sparse", "-cf", "-")
@@ -58,9 +59,9 @@ def live_volume_at(source: Path, inventory: Inventory) -> VolumeInfo | None:
 
 def replaced_at(source: Path, key: str) -> int | None:
     """Return when a source stopped being the volume's content, in ms, if it is what a restore or load has kept."""
-    sandbox, _, name = map(re.escape, key.partition("/"))
-    found = re.fullmatch(rf"[^/:]+:/(?:.*/)?{sandbox}/\.replaced/{name}\.([0-9]+)", str(source))
-    return None if found is None else int(found[1]) // 1_000_000
+    sandbox, _, name = key.partition("/")
+    is_in_sandbox = re.fullmatch(rf"[^/:]+:/(?:.*/)?{re.escape(sandbox)}", str(source.parent.parent))
+    return set_aside_at(source, name) if is_in_sandbox else None
 
 
 def _after_conversion(key: str, node: str, source: Path) -> Path:

@@ -1,6 +1,7 @@
 """What a node sees of SQLite databases and plain files, before and after an update."""
 
 import contextlib
+import ipaddress
 import os
 import shutil
 import socket
@@ -318,7 +319,7 @@ def test_variables_that_name_a_database_elsewhere(name, value, is_outside):
 
 def test_a_connection_to_a_database_port_counts_unless_it_leads_to_the_project(monkeypatch):
     monkeypatch.setattr(outside, "_read_variables", lambda _: {})
-    monkeypatch.setattr(outside.ipaddress.IPv4Address, "is_loopback", False)
+    monkeypatch.setattr(ipaddress.IPv4Address, "is_loopback", False)
     with socket.create_server(("127.0.0.85", 0)) as server, socket.create_connection(server.getsockname()):
         monkeypatch.setattr(outside, "_PORTS", {server.getsockname()[1]})
         assert outside.uses_outside_database([os.getpid()], set())

@@ -23,6 +23,7 @@ from manor.backup.paused_copy import CannotCopy, is_settled
 from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
 from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.replaced import replaced_contents
 
 EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
 _REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
@@ -92,12 +93,12 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     Taking it before the swap would keep the services down, and could fail the restore.
     """
     assert state.last is not None
-    kept = target.path.parent.glob(f".replaced/{target.name}.[0-9]*")
+    kept = replaced_contents(target.path)
     replaced = next((path for path in kept if path.stat().st_ino == state.inode), None)
     has_stayed = all(arrival.generation <= state.last.generation for arrival in pin.arrivals)
     if replaced is None or not has_stayed or pin.id != state.last.volume_id:
         return replace(state, last=None)
-    ended_at = min(pin.began_at - 1, int(replaced.suffix[1:]) // 1_000_000)
+    ended_at = min(pin.began_at - 1, kept[replaced])
     snapshot = replace(state.last, sequence=state.sequence + 1, gap_since=state.gap_until(ended_at))
     try:
         _store(node, dataclasses.replace(target, path=replaced), snapshot, work, ended_at)

@@ -6,9 +6,11 @@ the moment that it reaches. The rules on stale copies, clusters and generations 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -30,15 +32,24 @@ class Span:
     snapshot_ids: Sequence[str]
 
 
+class _Reach(NamedTuple):
+    """How far a stream gets from a base. `latest` exceeds `until` only if the node's clock was set back."""
+
+    base: Base
+    snapshot: BackupSnapshot
+    until: int
+    latest: int
+
+
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     """Return the increments, and each stream as a backup at the time `at`, or as near before it as the stream gets."""
     found = list(listing.increments)
     for pieces in listing.streams().values():
-        usable = [one for one in _usable_bases(listing, pieces) if at is None or one[0].time <= at]
+        usable = [reach for reach in _usable_bases(listing, pieces) if at is None or reach.base.time <= at]
         if usable:
-            base, snapshot, until = max(usable, key=lambda one: (one[2] if at is None else min(one[2], at), one[0].end))
-            # The last piece is not the latest if its node's clock was set back.
-            latest = max(until, *(piece.until for piece in unbroken_run(pieces, base.redo)))
+            base, snapshot, until, latest = max(
+                usable, key=lambda reach: (reach.until if at is None else min(reach.until, at), reach.base.end)
+            )
             moment = at if at is not None and at < latest else None
             replay = Replay(
                 stream=pieces[0].stream.id, redo=base.redo, consistent=base.end, base_time=snapshot.time, moment=moment
@@ -54,43 +65,48 @@ def before_departures(
 
     Such a stream is stale as a whole, but not up to then. `arrivals` are by volume, of the cluster that has it now.
     """
+    seen = _seen_arrivals(listing)
     for pieces in listing.streams().values():
         stream = pieces[0].stream
-        departure = _departure(listing, stream, arrivals.get(stream.volume, ()))
+        departure = _departure(stream, [*seen[stream.volume, stream.cluster], *arrivals.get(stream.volume, ())])
         went_on = departure is not None and any(piece.until >= departure for piece in pieces)
         if departure is not None and went_on and (at is None or departure <= at):
             yield from candidates(Listing(pieces=pieces, bases=listing.bases), departure - 1)
 
 
-def _departure(listing: Listing, stream: Stream, arrivals: Sequence[Arrival] = ()) -> int | None:
+def _seen_arrivals(listing: Listing) -> defaultdict[tuple[str, str], set[Arrival]]:
+    """Return on which nodes the snapshots show each volume, by volume and cluster."""
+    seen = defaultdict(set)
+    for snapshot in (*listing.bases, *listing.increments):
+        seen[snapshot.volume, snapshot.cluster].add(Arrival(host=snapshot.node, generation=snapshot.generation))
+    return seen
+
+
+def _departure(stream: Stream, arrivals: Iterable[Arrival]) -> int | None:
     """Return the first generation after a stream's own in which its volume was on another node."""
-    later = [(arrival.generation, arrival.host) for arrival in arrivals]
-    later += [
-        (snapshot.generation, snapshot.node)
-        for snapshot in (*listing.bases, *listing.increments)
-        if (snapshot.volume, snapshot.cluster) == (stream.volume, stream.cluster)
-    ]
-    generations = (generation for generation, node in later if generation > stream.generation and node != stream.node)
-    return min(generations, default=None)
+    elsewhere = (arrival.generation for arrival in arrivals if arrival.host != stream.node)
+    return min((generation for generation in elsewhere if generation > stream.generation), default=None)
 
 
-def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[tuple[Base, BackupSnapshot, int]]:
+def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]:
     """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
     for base, snapshot in listing.bases_of(pieces):
         run = unbroken_run(pieces, base.redo)
         if run and run[-1].end >= base.end:
-            yield base, snapshot, max(run[-1].until, base.time)
+            until = max(run[-1].until, base.time)
+            yield _Reach(base, snapshot, until, max(until, *(piece.until for piece in run)))
 
 
 def spans(listing: Listing) -> list[Span]:
     """Return the spans of all volumes, oldest first. What lies between two of a volume is a gap."""
     found = []
+    seen = _seen_arrivals(listing)
     for pieces in listing.streams().values():
         stream = pieces[0].stream
         ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
         beginnings: dict[int, int] = {}
-        departure = _departure(listing, stream)
-        for base, _, until in _usable_bases(listing, pieces):
+        departure = _departure(stream, seen[stream.volume, stream.cluster])
+        for base, _, until, _ in _usable_bases(listing, pieces):
             end = departure if departure is not None and base.time < departure < until else until
             beginnings.setdefault(end, base.time)
         found += [

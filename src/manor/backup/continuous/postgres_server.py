@@ -9,10 +9,10 @@ from manor.backup.continuous import wal_files
 from manor.backup.databases import POSTGRES
 from manor.backup.inside import containers_using
 from manor.backup.model import Target
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.backup.split_databases import outside_parts
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 
 
 class CannotStream(Exception):

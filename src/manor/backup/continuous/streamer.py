@@ -30,8 +30,8 @@ from manor.backup.drill_lock import find_request
 from manor.backup.model import Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
-from manor.backup.script_statuses import NO_SHELL, UNAVAILABLE
 from manor.model.backup_status import BackupFailure
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 from manor.volumes.pin import VolumePin
 
 SPOOLS: Final = "streams"  # in a volume's private directory

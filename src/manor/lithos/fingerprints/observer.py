@@ -195,7 +195,9 @@ class ProjectObserver:
                 self._file.unlink()
 
 
-def _scan(project: Project, names: Collection[str], new_logs: Mapping[str, WriterLog]) -> Iterator[tuple[str, int, VolumeScan]]:
+def _scan(
+    project: Project, names: Collection[str], new_logs: Mapping[str, WriterLog]
+) -> Iterator[tuple[str, int, VolumeScan]]:
     """Yield those of the volumes that are on this node, each with a descriptor. Raises Unobservable."""
     left_s = SCAN_WITHIN_S
     in_use = files_open_for_update(pid for container in project.containers for pid in container.pids)

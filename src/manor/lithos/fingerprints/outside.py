@@ -6,12 +6,12 @@ Its connections and its variables tell. Neither is enough: a connection may be c
 from __future__ import annotations
 
 import contextlib
-import ipaddress
 import re
-import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
+
+from manor.kernel.tcp_sockets import LISTEN, address_of, port_of, read_sockets
 
 _PORTS: Final = frozenset({3306, 5432, 5433, 6432, 6543, 25060})  # of PostgreSQL and MySQL, also pooled or hosted
 _UNREADABLE_PORTS: Final = frozenset({1433, 1521, 5984, 7687, 9042, 26257, 27017})  # of engines without a fingerprint
@@ -28,7 +28,6 @@ _HOST_VARIABLE: Final = re.compile(
 _CONNECTION_STRING: Final = re.compile(r"(?:^|[;: ])(?:host|server)=(?:tcp:)?([^;:, ]+)", re.IGNORECASE)
 _NAMES_DATABASE: Final = re.compile(r"\b(dbname|database|initial catalog)=", re.IGNORECASE)
 _LOCAL: Final = ("", "localhost", "127.0.0.1")
-_LISTEN: Final = "0A"
 
 
 def uses_outside_database(pids: Collection[int], own_hosts: Collection[str]) -> bool:
@@ -68,19 +67,12 @@ def _read_variables(pid: int) -> dict[str, str]:
 
 def _database_peers(pid: int) -> Iterator[tuple[str, int]]:
     """Yield the other hosts to whose database ports there is a connection, or was in the last minute."""
-    for line in _socket_lines(pid):
-        _, _, remote, state, *_ = line.split()
-        text, _, port = remote.partition(":")
-        if state != _LISTEN and int(port, 16) in _PORTS | _UNREADABLE_PORTS:
-            words = (int(text[start : start + 8], 16).to_bytes(4, sys.byteorder) for start in range(0, len(text), 8))
-            address = ipaddress.ip_address(b"".join(words))
-            address = getattr(address, "ipv4_mapped", None) or address
-            if not address.is_loopback:
-                yield str(address), int(port, 16)
-
-
-def _socket_lines(pid: int) -> Iterable[str]:
-    lines = Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]
+    sockets = list(read_sockets(str(pid), "tcp"))
     with contextlib.suppress(FileNotFoundError):  # IPv6 is off
-        lines += Path(f"/proc/{pid}/net/tcp6").read_text().splitlines()[1:]
-    return lines
+        sockets += read_sockets(str(pid), "tcp6")
+    for socket in sockets:
+        port = port_of(socket.remote)
+        if socket.state != LISTEN and port in _PORTS | _UNREADABLE_PORTS:
+            address = address_of(socket.remote)
+            if not address.is_loopback:
+                yield str(address), port

@@ -12,12 +12,11 @@ from typing import Final, NamedTuple
 from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, BLOCK_BYTES, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.own_ids import closing_fd
-from manor.shell import shell_script
+from manor.shell import shell_command, shell_script
+from manor.shell.statuses import BUSY, NO_SHELL, NOT_EXECUTABLE, UNAVAILABLE
 from manor.volumes.engines import MYSQL, POSTGRES
 
-SCRIPTS: Final = {POSTGRES.name: "postgres_schema", MYSQL.name: "mysql_schema"}
-_BUSY: Final = 75  # a status of those scripts
-_NO_CLIENT_OR_LOGIN: Final = (69, 126, 127)
+_SCRIPTS: Final = {POSTGRES.name: "postgres_schema", MYSQL.name: "mysql_schema"}
 _OUTPUT_BYTES_MAX: Final = 32 << 20
 
 
@@ -25,22 +24,16 @@ class ServerBusy(Unobservable):
     """The server is changing a schema, or writing for an instance that is not ready."""
 
 
-class Output(NamedTuple):
+class _Output(NamedTuple):
     status: int
     content: bytes
 
 
-def schema_command(engine: str, starting_addresses: Collection[str]) -> list[str]:
-    """Return the command that describes a server's schemas."""
-    arguments = (MIGRATION_TABLES, ",".join(sorted(starting_addresses)))
-    return ["/bin/sh", "-ec", shell_script(SCRIPTS[engine]), "sh", *arguments]
-
-
-def read_fingerprint(service: str, output: Output) -> Fingerprint:
-    """Return the fingerprint in that command's output. Raises Unobservable."""
-    if output.status == _BUSY:
+def _read_fingerprint(service: str, output: _Output) -> Fingerprint:
+    """Return the fingerprint in a script's output. Raises Unobservable."""
+    if output.status == BUSY:
         raise ServerBusy(f"a migration is running in {service}")
-    if output.status in _NO_CLIENT_OR_LOGIN:
+    if output.status in (UNAVAILABLE, NOT_EXECUTABLE, NO_SHELL):
         raise Unobservable(f"{service} has no client, or accepts no login from its variables")
     if output.status != 0:
         raise Unobservable(f"the schema of {service} cannot be read")
@@ -49,16 +42,17 @@ def read_fingerprint(service: str, output: Output) -> Fingerprint:
 
 def server_fingerprint(files: Path, service: str, engine: str, starting_addresses: Collection[str]) -> Fingerprint:
     """Return the fingerprint of the server in the container with these runtime files. Raises Unobservable."""
-    if engine not in SCRIPTS:
+    if engine not in _SCRIPTS:
         raise Unobservable(f"manor cannot read the schema of {engine} in {service}")
+    command = shell_command(shell_script(_SCRIPTS[engine]), MIGRATION_TABLES, ",".join(sorted(starting_addresses)))
     try:
-        output = _run_inside(files, schema_command(engine, starting_addresses))
+        output = _run_inside(files, command)
     except (OSError, ValueError) as error:
         raise Unobservable(f"{service} did not describe its schema within {READ_WITHIN_S:g} s") from error
-    return read_fingerprint(service, output)
+    return _read_fingerprint(service, output)
 
 
-def _run_inside(files: Path, command: Sequence[str]) -> Output:
+def _run_inside(files: Path, command: Sequence[str]) -> _Output:
     """Raises OSError, or ValueError if the container stops meanwhile."""
     deadline = time.monotonic() + READ_WITHIN_S
     content = bytearray()
@@ -71,7 +65,7 @@ def _run_inside(files: Path, command: Sequence[str]) -> Output:
                 content += block
                 if len(content) > _OUTPUT_BYTES_MAX:
                     raise ValueError("too much output")
-            return Output(int(_read_before(connection.fileno(), ANSWER_BYTES_MAX, deadline)), bytes(content))
+            return _Output(int(_read_before(connection.fileno(), ANSWER_BYTES_MAX, deadline)), bytes(content))
 
 
 def _read_before(descriptor: int, size: int, deadline: float) -> bytes:

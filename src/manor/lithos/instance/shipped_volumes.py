@@ -35,6 +35,7 @@ from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_ch
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+from manor.volumes.replaced import replaced_contents
 
 
 class _User(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +106,7 @@ class _ShippedVolume:
 
         A file that only the new content lacks is left out, because the service did not delete it.
         """
-        kept = self.named.parent.glob(f".replaced/{self.named.name}.*")
+        kept = replaced_contents(self.named)
         replaced = next((path for path in kept if path.lstat().st_ino == previous.inode), None)
         if replaced is None:
             return {}

@@ -23,12 +23,12 @@ from manor.lithos.log import log
 from manor.lithos.master.service_map import CachedServiceMap
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.routing import virtual_ip
+from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.validation.results import Instance
 from manor.model.data_observation import DataObservation, DataRequest
 from manor.model.network.service_map import ServiceMap
-from manor.volumes.attached import replicated_path
-from manor.lithos.own_volumes import own_volumes_of
 from manor.model.schedule import ENTRY_SUFFIX
+from manor.volumes.attached import replicated_path
 
 if TYPE_CHECKING:
     from manor.lithos.fingerprints.observer import Project, ProjectObserver

@@ -14,11 +14,10 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from manor.kernel.tcp_sockets import tcp_tables
+from manor.kernel.tcp_sockets import FIN_WAIT2, LISTEN, TIME_WAIT, port_of, read_sockets, tcp_tables
 from manor.lithos.formats.state import Drain, Record
 from manor.lithos.network.routing import Routes
 
-_FIN_WAIT2, _TIME_WAIT, _LISTEN = "05", "06", "0A"  # include/net/tcp_states.h
 READINGS: Final = 2  # the kernel's list can skip an entry while others come and go
 MUTE_AHEAD_S: Final = 2.0
 
@@ -84,17 +83,16 @@ def open_connections(record: Record, drain: Drain) -> set[Connection]:
     """Return the TCP connections that clients have to a container, accepted or not."""
     sockets, ports = list(_sockets(str(record.init_pid))), set(drain.ports)
     if record.address is not None:  # its own network namespace
-        ports |= {connection.port for connection, state in sockets if state == _LISTEN}
-    found = {connection for connection, state in sockets if state != _LISTEN and connection.port in ports}
+        ports |= {connection.port for connection, state in sockets if state == LISTEN}
+    found = {connection for connection, state in sockets if state != LISTEN and connection.port in ports}
     if held := {int(address.rpartition(":")[2]) for address in record.ports}:  # these are in the node's namespace
-        found |= {connection for connection, state in _sockets("self") if state != _LISTEN and connection.port in held}
+        found |= {connection for connection, state in _sockets("self") if state != LISTEN and connection.port in held}
     return found
 
 
 def _sockets(pid: str) -> Iterator[tuple[Connection, str]]:
     for table in tcp_tables(pid):
-        with contextlib.suppress(OSError), open(f"/proc/{pid}/net/{table}") as file:
-            file.readline()
-            for _, local, remote, state, _, _, _, _, _, inode, *_ in map(str.split, file):
-                if state != _TIME_WAIT and (state, inode) != (_FIN_WAIT2, "0"):  # closed, with all data delivered
-                    yield Connection(int(local.partition(":")[2], 16), remote), state
+        with contextlib.suppress(OSError):
+            for local, remote, state, inode in read_sockets(pid, table):
+                if state != TIME_WAIT and (state, inode) != (FIN_WAIT2, "0"):  # closed, with all data delivered
+                    yield Connection(port_of(local), remote), state

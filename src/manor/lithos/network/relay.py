@@ -22,13 +22,13 @@ import resource
 import signal
 import socket
 import struct
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
 from manor.kernel import cgroups
+from manor.kernel.process import boottime
 from manor.model.ingress.failures import Cause
 from manor.unavailable_page import UNAVAILABLE_PAGE
 
@@ -105,7 +105,7 @@ class Relay:
         self._waiting[service] += 1
         try:
             if destination not in self._queues:
-                self._moved_at[service] = _now()
+                self._moved_at[service] = boottime()
                 with contextlib.suppress(OSError):
                     return await _connect(destination, CONNECT_TIMEOUTS_S[0])
             async with self._queues.setdefault(destination, asyncio.Lock()):
@@ -124,7 +124,7 @@ class Relay:
         while tries_left and not _is_abandoned_request(client):
             is_paused = self._is_paused(service)
             # A successor that has ended the pause may be slow to accept, so only a stalled queue is given up.
-            if _now() > max(self._ends_at.get(service, 0.0), self._moved_at[service] + CONNECT_TIMEOUTS_S[1]):
+            if boottime() > max(self._ends_at.get(service, 0.0), self._moved_at[service] + CONNECT_TIMEOUTS_S[1]):
                 break
             try:
                 server = await _connect(destination, timeout_s)
@@ -136,7 +136,7 @@ class Relay:
                 else:
                     tries_left -= 1
             else:
-                self._moved_at[service] = _now()
+                self._moved_at[service] = boottime()
                 return server
         return None
 
@@ -146,11 +146,7 @@ class Relay:
             _, self._ends_at[service] = json.loads(self._limits_file.read_bytes())[service]
         except (OSError, ValueError, KeyError):
             return False
-        return _now() < self._ends_at[service]
-
-
-def _now() -> float:
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+        return boottime() < self._ends_at[service]
 
 
 def _original_destination(client: socket.socket) -> Address:

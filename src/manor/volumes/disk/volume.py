@@ -15,7 +15,6 @@ import contextlib
 import fcntl
 import hashlib
 import os
-import re
 import shutil
 import subprocess
 import tempfile
@@ -33,6 +32,7 @@ from manor.kernel.locks import Holder, find_holder, named_lock
 from manor.kernel.mounts import read_mounts
 from manor.volumes.disk.volumes_dir import VOLUMES_DIR_MODE, make_volumes_dir
 from manor.volumes.presence import remove_label
+from manor.volumes.replaced import replaced_contents
 from manor.volumes.space import available_bytes
 
 _TAR: Final = ("tar", "--numeric-owner", "--xattrs", "--xattrs-include=user.*", "--acls")
@@ -311,7 +311,7 @@ class Volume:
         """Delete what was staged or set aside for a volume that no longer exists."""
         parent = self.path.parent
         name = self.path.name
-        kept = [path for path in parent.glob(".replaced/*") if re.fullmatch(rf"{re.escape(name)}\.[0-9]+", path.name)]
+        kept = replaced_contents(self.path)
         unfinished = [parent / kind / name for kind in _UNFINISHED]
         with self.locked(wait=wait, purpose="the removal"):
             for path in (*kept, *unfinished, parent / ".shipped" / name / "replaced"):
