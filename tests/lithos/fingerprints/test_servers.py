@@ -1,4 +1,4 @@
-"""A master responds to the service map's requests with the fingerprints of real servers."""
+"""A master responds to the service map's requests with the fingerprints of real servers, and with who wrote a file."""
 
 import itertools
 import json
@@ -45,6 +45,18 @@ MIGRATIONS = {
 ENGINES = ["postgres", "mariadb", pytest.param("mysql", marks=pytest.mark.backups)]
 
 
+def observe(machine, **fields):
+    request = DataRequest(volumes={"data": "n1"}, **fields)
+    services = ServiceMap(version=1, node="n1", data_requests={"shop": request})
+    write_whole(machine.root / "services.json", msgspec.json.encode(services))
+
+    def response():
+        found = machine.status().data_observations.get("shop")
+        return found is not None and found.id == request.id and found
+
+    return wait_until(response, machine.describe)
+
+
 class Server:
     def __init__(self, machine, engine):
         self.machine = machine
@@ -63,15 +75,7 @@ class Server:
         wait_until(succeeds, self.machine.describe)
 
     def observe(self):
-        request = DataRequest(id=next(self._ids), volumes={"data": "n1"})
-        services = ServiceMap(version=1, node="n1", data_requests={"shop": request})
-        write_whole(self.machine.root / "services.json", msgspec.json.encode(services))
-
-        def response():
-            found = self.machine.status().data_observations.get("shop")
-            return found is not None and found.id == request.id and found
-
-        return wait_until(response, self.machine.describe)
+        return observe(self.machine, id=next(self._ids))
 
     def fingerprint(self):
         return wait_until(lambda: self.observe().schemas.get("db"), self.observe)
@@ -107,6 +111,32 @@ def server(request, machine):
         server.run(SCHEMA)
         yield server
         machine.stop()
+
+
+def test_an_upload_counts_if_a_job_rewrites_it_but_not_if_the_old_instance_does(machine):
+    def config(script):
+        options = "kind: CommandOrDaemon\nvolumes: {/data: !Volume {name: data}}"
+        return f"executable: /bin/sh\narguments: [-c, '{script}']\n{options}"
+
+    serve = "cd /data; echo first > upload; until test -e go; do sleep 0.1; done; echo second > upload; sleep 600"
+    machine.image("shop/v1", {"web": config(serve), "migrate": config("echo converted > /data/upload")})
+    machine.write_master(**{"services-file": str(machine.root / "services.json")})
+    machine.default_sandbox()
+    job = {"kind": "Command", "image": "v1", "config": "/config/migrate.yaml"}
+    machine.processes({"web-a": {"image": "v1", "config": "/config/web.yaml"}, "migrate": job})
+    machine.start()
+    upload = machine.root / "volumes/shop/data/upload"
+    update = {"baseline": "1", "job_volumes": ("data",)}
+    wait_until(lambda: upload.exists() and upload.read_text() == "first\n", machine.describe)
+    observe(machine, id="1", **update)
+
+    upload.with_name("go").touch()
+    wait_until(lambda: upload.read_text() == "second\n", machine.describe)
+    assert observe(machine, id="2", **update).rewritten == ""
+
+    done = machine.run("lithos_cmd", "--master", machine.config, "shop", "migrate", stdin=subprocess.DEVNULL)
+    assert upload.read_text() == "converted\n", done.stderr
+    assert observe(machine, id="3", **update).rewritten.startswith("'upload' in the volume `data`")
 
 
 def test_each_database_with_tables_needs_a_ledger_with_an_entry(server):
