@@ -39,7 +39,7 @@ class Shop(WatchedProject):
     """`reported` has fields of instances, by image."""
 
     def __init__(self, first=SHOP, **options):
-        super().__init__(copy.deepcopy(first), data={"schemas": {"db": "first"}}, **options)
+        super().__init__(copy.deepcopy(first), data={"schemas": {"db": "first"}, "has_ledger": True}, **options)
         self.reported = {"web.v1": {"start_ms": 2_000}, "db.v1": {"database": "db"}}
         self.edit = self._edit
         self.run(5)
@@ -147,6 +147,44 @@ def test_a_release_that_serves_errors_is_rolled_back_if_its_migration_did_nothin
     shop.deploy_web()
     assert shop.run(60) == "v1"
     assert shop.verdict.reason.endswith("; the rollback is safe, because the schema of db is unchanged")
+
+
+@pytest.mark.parametrize(
+    ("has_job", "seen", "reason"),
+    [
+        (True, {"has_ledger": False}, "manor cannot see where migrate records its work"),
+        (True, {"missing_ledger": "a second database has none"}, "a second database has none"),
+        (False, {"has_ledger": False, "missing_ledger": "db has none"}, "db has none"),
+    ],
+)
+def test_an_unchanged_schema_is_not_enough_without_a_ledger(has_job, seen, reason):
+    first = SHOP if has_job else SHOP | {"commands": {}, "role": {"daemons": SHOP["role"]["daemons"]}}
+    shop = Shop(first, failing={"web.v2": 0.5})
+    shop.data |= seen
+    shop.deploy_web()
+    assert shop.run(90) == "v2"
+    assert shop.verdict.kept_because.endswith(reason)
+
+
+@pytest.mark.parametrize(
+    ("earlier_image", "reason"),
+    [
+        (None, "manor cannot see where fill records its work"),
+        ("fill.v1", "manor cannot see whether each of fill, migrate records its work"),
+        ("fill.v2", ""),
+    ],
+)
+def test_a_ledger_does_not_vouch_for_a_second_job_that_is_new_or_changed(earlier_image, reason):
+    declared = {"commands": {job: {"before-deploy": True} for job in ("migrate", "fill")}}
+    first = copy.deepcopy(SHOP)
+    if earlier_image is not None:
+        first["commands"]["fill"] = {"image": earlier_image, **BUILT}
+        first["role"] |= declared
+    shop = Shop(first, failing={"web.v2": 0.5})
+    commands = {"migrate": {"image": "web.v2", **BUILT}, "fill": {"image": "fill.v2", **BUILT}}
+    shop.deploy("v2", "web", role=declared, commands=commands)
+    assert shop.run(90) == ("v2" if reason else "v1")
+    assert (shop.verdict.kept_because or "").partition(", and ")[2] == reason
 
 
 def test_a_schema_that_changes_late_in_the_watch_counts():
@@ -261,6 +299,7 @@ class Agent:
     ("target", "seen", "line"),
     [
         ("v1", {}, "shop: the schema of db has not changed since v1"),
+        ("v1", {"missing_ledger": "why"}, "shop: the schema of db has not changed since v1; but why"),
         ("v1", MIGRATED, "warning: shop: the schema of db has changed since v1"),
         (
             "v1",

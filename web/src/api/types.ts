@@ -200,6 +200,8 @@ export type DataObservation = {
   id?: string
   schemas?: Record<string, string>
   unobserved?: string
+  has_ledger?: boolean
+  missing_ledger?: string
   file_doubt?: string
   rewritten?: string
   work?: string

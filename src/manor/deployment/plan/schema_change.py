@@ -42,7 +42,8 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
         return f"warning: {project}: no schema has changed since {target}, but {left.rewritten}"
     if not left.schemas:
         return f"{project}: manor sees no database in the project, and cannot tell whether one elsewhere has changed"
-    return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}"
+    caveat = f"; but {now.missing_ledger}" if now.missing_ledger else ""
+    return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}{caveat}"
 
 
 def _observe(agent: Client, project: str, last_id: str) -> DataObservation:

@@ -29,14 +29,20 @@ class PauseCause(Enum):
 
 def writable_volumes(role: RoleRound, daemon: str) -> list[str]:
     """Return the volumes that a version of the daemon can write to. Older releases mark none as read-only."""
-    writable: set[str] = set()
-    for slot in role.state.slots.values():
-        volumes = binding_volumes(role, slot.daemons[daemon]) if daemon in slot.daemons else []
-        if volumes:
-            release = role.versions.usable.get(slot.version)
-            process = None if release is None else release.daemons.get(daemon)
-            writable |= set(volumes) - read_only_volumes(process and process.volume_mounts)
-    return sorted(writable)
+    slots = (slot for slot, contents in role.state.slots.items() if daemon in contents.daemons)
+    return sorted({volume for slot in slots for volume in writable_in_slot(role, slot, daemon)})
+
+
+def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
+    """Return the volumes that a daemon or command of one slot can write to."""
+    contents = role.state.slots[slot]
+    setup = contents.daemons.get(name) or contents.commands.get(name)
+    volumes = set() if setup is None else set(binding_volumes(role, setup))
+    if not volumes:
+        return volumes
+    release = role.versions.usable.get(contents.version)
+    process = None if release is None else release.daemons.get(name) or release.commands.get(name)
+    return volumes - read_only_volumes(process and process.volume_mounts)
 
 
 def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:

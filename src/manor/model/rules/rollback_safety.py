@@ -2,7 +2,8 @@
 
 It can if the schemas are as it left them, no database server has changed, and the changed services have kept their base
 image and have only plain files in their volumes, none of which they rewrote before they were ready. Whatever was not
-observed is a doubt. The scheduler's `data_checks.py` gathers the observations.
+observed is a doubt. That includes a migration whose record manor cannot see, since it may have changed only rows.
+The scheduler's `data_checks.py` gathers the observations.
 """
 
 from __future__ import annotations
@@ -13,11 +14,11 @@ from typing import NamedTuple
 
 from manor.model.data_observation import DataObservation
 from manor.model.role_state import LeftData, Update
+from manor.model.rules.pacing import writable_in_slot
 from manor.model.rules.role import RoleRound
-from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.schedule import found_at
 from manor.model.versions import Process
-from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, read_only_volumes
+from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX
 
 
 class Safety(Enum):
@@ -66,19 +67,37 @@ def update_commands(role: RoleRound) -> list[str]:
 
 
 def written_volumes(role: RoleRound, slot: str, name: str) -> list[str]:
-    """Return the volumes that a daemon or command of a slot can write to."""
-    contents = role.state.slots[slot]
-    setup = contents.daemons.get(name) or contents.commands.get(name)
-    if setup is None:
-        return []
-    process = _processes(role, slot).get(name)
-    volumes = set(binding_volumes(role, setup)) - read_only_volumes(process and process.volume_mounts)
+    """Return the volumes with data that a daemon or command of a slot can write to."""
+    volumes = writable_in_slot(role, slot, name)
     return sorted(volume for volume in volumes if not volume.endswith(NETWORK_ANCHOR_SUFFIX))
 
 
-def find_doubt(role: RoleRound, update: Update) -> str | None:
-    """Return what an update changes that no observation of the data can vouch for."""
-    return next(_doubts(role, update), None)
+def find_doubt(role: RoleRound, update: Update, baseline: DataObservation) -> str:
+    """Return why no later observation can show an update to be harmless, given the first one. Empty if one can."""
+    return (
+        next(_doubts(role, update), "")
+        or baseline.unobserved
+        or baseline.file_doubt
+        or baseline.missing_ledger
+        or _job_doubt(role, update, baseline)
+    )
+
+
+def _job_doubt(role: RoleRound, update: Update, baseline: DataObservation) -> str:
+    """Return why the ledgers may not show what the update's jobs do.
+
+    The ledgers are taken to belong to one job that has run before. An unchanged job brings no new migration.
+    """
+    before = _processes(role, update.source)
+    after = _processes(role, update.target)
+    jobs = sorted(set(update_commands(role)))
+    for job in jobs:
+        if not baseline.has_ledger or job not in before:
+            return f"manor cannot see where {job} records its work"
+    changed = [job for job in jobs if job not in after or before[job].image != after[job].image]
+    if len(changed) > 1:
+        return f"manor cannot see whether each of {', '.join(changed)} records its work"
+    return ""
 
 
 def _doubts(role: RoleRound, update: Update) -> Iterator[str]:
@@ -114,7 +133,10 @@ def _processes(role: RoleRound, slot: str) -> Mapping[str, Process]:
 
 
 def _keeps_base_image(before: Process, after: Process) -> bool:
-    """Return whether both are the same pulled image, or were built from the same ones."""
+    """Return whether both are the same pulled image, or were built from the same ones.
+
+    Shared layers would prove nothing: they do not mark where a base ends, and two major versions often share most.
+    """
     if before.image == after.image or (before.base_image and before.base_image == after.base_image):
         return True
     if _image_ids(before) != _image_ids(after) or before.untracked_bases != after.untracked_bases:

@@ -75,13 +75,15 @@ def assess_last(role: RoleRound, version: str) -> Assessment:
     return assessment
 
 
-def request_observation(role: RoleRound) -> None:
+def request_observation(role: RoleRound, *, is_baseline: bool = False) -> None:
     """Open a request, unless one is open."""
     check = role.state.data_check
     if check is not None and not check.pending:
         check.count += 1
         check.pending = f"{role.now}.{check.count}"
         check.requested_ts = role.now
+        if is_baseline:
+            check.baseline = check.pending
         _collect(role)
 
 
@@ -114,19 +116,15 @@ def _begin(role: RoleRound, update: Update) -> None:
         return
     daemons = role.changed_daemons(update.target)
     job_volumes = {name for job in update_commands(role) for name in written_volumes(role, update.target, job)}
-    count = 1 if state.data_check is None else state.data_check.count + 1
     state.data_check = DataCheck(
         update=update.id,
-        count=count,
-        pending=f"{role.now}.{count}",
-        baseline=f"{role.now}.{count}",
-        requested_ts=role.now,
+        count=0 if state.data_check is None else state.data_check.count,
         entries={
             role.entry(name, update.target): tuple(written_volumes(role, update.target, name)) for name in daemons
         },
         job_volumes=tuple(sorted(job_volumes)),
     )
-    _collect(role)
+    request_observation(role, is_baseline=True)
 
 
 def _collect(role: RoleRound) -> None:
@@ -142,10 +140,7 @@ def _collect(role: RoleRound) -> None:
     update = state.update
     if check.pending == check.baseline and update is not None and update.id == check.update:
         state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
-        doubt = find_doubt(role, update) or observation.unobserved or observation.file_doubt
-        if not doubt and not observation.schemas and (commands := update_commands(role)):
-            doubt = f"{commands[0]} ran, but the project has no database that manor can observe"
-        _add_findings(role, doubt=doubt)
+        _add_findings(role, doubt=find_doubt(role, update, observation))
     _add_findings(role, rewritten=observation.rewritten)
     if check.baseline and check.stage == "ended":
         _add_findings(role, doubt=observation.file_doubt)
