@@ -12,7 +12,7 @@ import pytest
 from manor.demo.compose_example import PORT as COUNTER_PORT
 from manor.demo.wait import wait_until
 from manor.http.client import Client
-from manor.model.versions import MAX_WAIT_S
+from manor.model.release import MAX_WAIT_S
 from tests.chaos import faults, invariants, operators, pauses, plan
 from tests.chaos.plan import Episode, Fault
 from tests.chaos.run import describe, start_run

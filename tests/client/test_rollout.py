@@ -5,10 +5,10 @@ import pytest
 
 from manor.client.conditions.rollout import Observation, Rollout, Row, Trouble
 from manor.compatibility.retired.deployment import describe_differences
+from manor.compatibility.retired.release_readers import read_versions
 from manor.deployment.execute.last_lines import process_log_lines, without_repeated_runs
 from manor.model.output_page import OutputLine, OutputPage
 from manor.model.responses import InstanceInfo, Problem, RoleInfo
-from manor.model.versions import read_versions
 
 UPDATE = {"from": "v1", "to": "v2", "step": "share 100%"}
 

@@ -6,9 +6,9 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.deployment.assemble.databases import find_start_first_databases, review_dumps
 from manor.deployment.release import DeployFailed
-from manor.volumes.hazards import find_hazards
 from manor.volumes.stores import Store
 from tests.compose.unbuilt_release import release_with, with_databases
+from tests.volumes.test_hazards import hazards_between
 from tests.volumes.test_hazards import release as with_mounts
 
 COMPOSE = "services:\n  db: {image: x, environment: {PGDATA: /data/pg}}\n  web: {image: x}\n"
@@ -39,7 +39,7 @@ def test_another_data_directory_is_a_hazard(tmp_path, new, is_hazard):
         mounts = {"named_volumes": ["a"], "volume_mounts": {"/data": {"volume": "a"}}}
         return with_databases(*build(tmp_path, {"db": {}}, text, has_scripts=True, **mounts)).document
 
-    found = [hazard.consequence for hazard in find_hazards("shop", metadata("/data/pg"), metadata(new), {"a"})]
+    found = [hazard.consequence for hazard in hazards_between(metadata("/data/pg"), metadata(new), {"a"})]
     expected = f"`db` would load its database from {new} instead of `pg` in the volume `a`, which has its current data"
     assert found == [expected] * is_hazard
 
@@ -60,7 +60,7 @@ def test_a_setting_that_the_running_server_has_already_is_no_hazard(mount, store
         mounts = {"/data": {**mount, "databases": [loaded]}}
         return {"daemons": {"db": {"named_volumes": ["a"], "volume_mounts": mounts}}}
 
-    (hazard,) = find_hazards("shop", metadata("/data/dump.rdb"), metadata("/data/appendonlydir"), {"a"})
+    (hazard,) = hazards_between(metadata("/data/dump.rdb"), metadata("/data/appendonlydir"), {"a"})
     assert hazard.is_mistaken((), {"db": [Store(engine="Redis or Valkey", log=log, **store)]}) == is_mistaken
     assert not hazard.is_mistaken((), {})
 

@@ -53,7 +53,7 @@ def test_they_are_printed_at_first_after_a_change_and_in_a_dry_run(shop):
     assert "web: pause" in shop.deploy("v3", UPLOADS)
     assert HEADING not in shop.deploy("v4", UPLOADS)
 
-    page = describe_project("shop", shop.cluster.view(), (), {}, shop.release.metadata)
+    page = describe_project("shop", shop.cluster.view(), (), {}, shop.release.spec)
     effects = [guarantee.effect for guarantee in page.guarantees]
     assert effects == [Effect.PAUSE, Effect.ROLLED_BACK_IF_SAFE, Effect.DOWN]
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.model.release import ReleaseSpec
+from manor.model.versions import read_releases
 from manor.volumes.mounts import VolumeMount
 
 NEWER = {
@@ -43,3 +44,24 @@ def test_a_change_keeps_the_unknown_fields_around_it():
     expected["daemons"]["db"]["volume_mounts"]["/d"]["databases"] = ["/d/pg"]
     assert spec.document == expected
     assert original == NEWER
+
+
+def test_a_users_own_keys_do_not_keep_a_release_from_running():
+    document = {"project": "ours", "origin": 7, "daemons": {"db": {"image": "i", "source": [1], "patient": True}}}
+    release = read_releases({"v1": document}).usable["v1"]
+    assert (release.project, release.daemons["db"].patient, release.images) == (None, True, ["i"])
+
+
+@pytest.mark.parametrize(
+    ("service", "problem"),
+    [
+        ({}, "missing required field `image`"),
+        (None, "Expected `object`, got `null`"),
+        ({"image": "i", "config": None}, "got `null` - at `$.daemons[...].config`"),
+        ({"image": "i", "source": 1, "named_volumes": "data"}, "got `str` - at `$.daemons[...].named_volumes`"),
+    ],
+)
+def test_the_scheduler_refuses_a_release_that_it_would_have_to_guess_at(service, problem):
+    document = {"daemons": {"db": service}}
+    assert problem in read_releases({"v1": document}).bad["v1"]
+    assert ReleaseSpec.read(document).runnable is None

@@ -7,6 +7,7 @@ from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, without_mounts
 from manor.deployment.assemble.from_images import find_volume_mounts
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Tmpfs
+from manor.model.release import ReleaseSpec
 from manor.volumes.hazards import find_hazards
 
 
@@ -24,9 +25,14 @@ def release(**services):
     return {"daemons": daemons}
 
 
+def hazards_between(current, wanted, existing, **options):
+    before, after = (ReleaseSpec.read(document).service_mounts for document in (current, wanted))
+    return find_hazards("shop", before, after, existing, **options)
+
+
 def found(current, wanted, **options):
     """Return the hazards in short, where `a` and `b` have data."""
-    hazards = find_hazards("shop", current, wanted, {"a", "b", "db.network"}, **options)
+    hazards = hazards_between(current, wanted, {"a", "b", "db.network"}, **options)
     return [f"{hazard.service} {hazard.volume} {hazard.kind}" for hazard in hazards]
 
 
@@ -113,7 +119,7 @@ def test_a_rollback_expects_its_volumes_to_exist():
 
 
 def test_the_message_says_how_to_keep_the_data():
-    [hazard] = find_hazards("shop", release(db="a:/d"), release(db="new:/d"), {"a"})
+    [hazard] = hazards_between(release(db="a:/d"), release(db="new:/d"), {"a"})
     assert hazard.message == (
         "`db` would start on the empty volume `new` at /d instead of the volume `a`, which has its current data; "
         "to keep the data, mount `a:/d`, and list `a` in the top-level `volumes`"
@@ -129,7 +135,7 @@ def test_recording_mount_points_does_not_change_a_stored_release(tmp_path):
 
 
 def test_the_remedy_for_an_unmounted_volume_works_for_an_anonymous_one_too():
-    (hazard,) = find_hazards("shop", release(job="a:/d"), release(job=""), {"a"})
+    (hazard,) = hazards_between(release(job="a:/d"), release(job=""), {"a"})
     assert "mount `a:/d`" in hazard.remedy
 
 
@@ -164,7 +170,7 @@ def test_a_host_directory_is_data_like_a_volume(volumes, expected):
 
 def test_a_database_must_stay_in_its_part_of_a_host_directory():
     before = mounting(OLD_DIRECTORY, databases=["/d/15"])
-    [hazard] = find_hazards("shop", before, mounting(OLD_DIRECTORY, databases=["/d/16"]), ())
+    [hazard] = hazards_between(before, mounting(OLD_DIRECTORY, databases=["/d/16"]), ())
     assert "from /d/16 instead of the node's directory /srv/old/15" in hazard.consequence
     assert found(before, mounting(OLD_DIRECTORY, "pg", ["/d/15"])) == []
     assert found(before, mounting({}, "web")) == ["db / unmounted"]

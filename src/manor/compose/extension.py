@@ -10,7 +10,7 @@ from manor.config.json_schema import schema_of
 from manor.config.units import Duration
 from manor.model.declaration import Autoscale, Hold
 from manor.model.ingress.route_options import DeclaredRoute
-from manor.model.versions import WatchAction
+from manor.model.release import WatchAction
 
 _Command = str | list[str]
 

@@ -12,7 +12,7 @@ from manor.compose.parser.readers import suggest
 from manor.config.units import parse_duration
 from manor.model.declaration import parse_share
 from manor.model.network.service_map import MAX_WAIT_S_MAX
-from manor.model.versions import WATCH_S_MAX, WATCH_S_MIN, WatchAction
+from manor.model.release import WATCH_S_MAX, WATCH_S_MIN, WatchAction
 
 _PATH: Final = ("x-manor", "update")
 _STEP: Final = "{ share: 25%, hold: 2m }"

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import PurePosixPath
 
 from manor.model.release import ReleaseSpec
-from manor.volumes.mounts import ServiceMounts, read_mounts
+from manor.volumes.mounts import ServiceMounts
 
 
 def follow_data(databases: Mapping[str, str], running: ReleaseSpec, wanted: ReleaseSpec) -> dict[str, str]:
@@ -37,7 +37,7 @@ def follow_data(databases: Mapping[str, str], running: ReleaseSpec, wanted: Rele
 
 def _written_sources(release: ReleaseSpec) -> dict[str, dict[str, PurePosixPath]]:
     """Return daemon -> mount point -> `VOLUME/DIRECTORY`, for the mounts that it can write to."""
-    mounts = read_mounts(release.document)
+    mounts = release.service_mounts
     return {daemon: _sources_of(mounts[daemon]) for daemon in release.daemons if daemon in mounts}
 
 

@@ -19,7 +19,6 @@ from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.container_file import read_container
 from manor.lithos.validation.results import Finding
 from manor.model.release import ReleaseSpec, ServiceRecord
-from manor.model.versions import Version, read_versions
 
 
 class DeployFailed(ManorError):
@@ -112,9 +111,9 @@ class BuiltRelease:
             return None
         return image_times(root, self.mounted[image_name])
 
-    def contents(self) -> Version:
-        """Return the release as the scheduler reads it. Raises DeployFailed."""
-        versions = read_versions({"v0": self.metadata})
-        if versions.bad:
-            raise DeployFailed(f"{self.role.release}: {versions.bad['v0']}")
-        return versions.usable["v0"]
+    def require_runnable(self) -> ReleaseSpec:
+        """Return the release as the scheduler will see it. Raises DeployFailed."""
+        try:
+            return ReleaseSpec.read_runnable(self.metadata)
+        except msgspec.ValidationError as error:
+            raise DeployFailed(f"{self.role.release}: {error}") from None

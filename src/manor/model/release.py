@@ -1,14 +1,15 @@
-"""A release, `runtime/ROLE/VERSION.yaml`, as commands and the web UI read and build it.
+"""A release, `runtime/ROLE/VERSION.yaml`: the one type that the compiler, the commands and the scheduler share.
 
 Release files are free-form, and a newer manor may have written one. So a value of another shape counts as absent, and
-whatever is not understood is kept. The scheduler reads the same file strictly, as a `Version`.
+whatever is not understood is stored again as it was read. The scheduler does not guess, though: it runs a release only
+if all fields that say how to run it are valid.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cached_property
-from typing import Any, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -16,8 +17,33 @@ from msgspec.structs import replace
 from manor.delivery.origin import Origin
 from manor.delivery.project_section import PROJECT_KEY, MountRecord, ProjectSection, read_project_section
 from manor.model.documents import convert_leniently
-from manor.model.versions import UpdateWatch
-from manor.volumes.mounts import VolumeMount
+from manor.model.network.service_map import MAX_WAIT_S_MAX
+from manor.volumes.mounts import ServiceMounts, VolumeMount, unpinned_volumes
+
+MAX_WAIT_S: Final = 30  # of a connection during a pause, by default
+WATCH_S_MIN: Final = 10
+WATCH_S_MAX: Final = 3_600
+WatchAction = Literal["auto", "rollback", "alert", "off"]
+
+# A release runs whatever is under these keys, which may be a user's own. `rules/releases.py` checks the role.
+_FREE_KEYS: Final = frozenset({"role", "project", "origin", "encrypted", "external_volumes", "decoded_from"})
+_FREE_SERVICE_KEYS: Final = frozenset(
+    {"empty_mounts", "source", "hostname", "volume_mounts", "seeds", "untracked_bases"}
+)
+# In these fields of a service, None means that the key is absent.
+_NEVER_NULL: Final = ("config", "architecture", "patient", "base_image")
+
+
+class UpdateWatch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What happens to a release that is clearly worse than the one before, and for how long after its update."""
+
+    action: WatchAction = "auto"
+    seconds: Annotated[int, msgspec.Meta(ge=WATCH_S_MIN, le=WATCH_S_MAX)] = 300
+
+
+class Needs(msgspec.Struct, frozen=True, kw_only=True):
+    cpu: float | None = None
+    memory: int | None = None
 
 
 class ImageSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -59,6 +85,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     image: str = ""
     config: str | None = None
+    resources: Needs = Needs()
 
     # The Compose compiler writes these.
     empty_mounts: list[str] = []
@@ -82,17 +109,24 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     image_digests: Any = None
     untracked_bases: list[str] = []
 
+    @property
+    def read_only_volumes(self) -> set[str]:
+        """The volumes that it mounts, but nowhere for writing."""
+        mounts = self.volume_mounts.values()
+        return {mount.volume for mount in mounts} - {mount.volume for mount in mounts if not mount.read_only}
+
 
 class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
     """The content of a release. The defaults describe those of older clients, and an empty one is false."""
 
     daemons: Mapping[str, ServiceRecord] = {}
     commands: Mapping[str, ServiceRecord] = {}
-    role: Mapping[str, Any] | None = None  # the declaration as it is written; `declared_role` parses it
+    role: dict[str, Any] | None = None  # the declaration as it is written; `declared_role` parses it
     project: ProjectSection | None = None
     origin: Origin | None = None
-    update_watch: UpdateWatch | None = None
-    container_format: int = 1
+    update_watch: UpdateWatch | None = None  # None: the defaults for a Compose project, and otherwise no watch
+    pause_max_wait: Annotated[int, msgspec.Meta(ge=0, le=MAX_WAIT_S_MAX)] | None = None  # in seconds
+    container_format: int = 1  # of its container configs
     encrypted: dict[str, str] | None = None  # ciphertexts, by fingerprint
     external_volumes: list[str] = []
     setup_services: list[str] | None = None  # of a release that `manor run` made: those that it starts
@@ -111,6 +145,29 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
             decoded_from=document,
         )
 
+    @classmethod
+    def read_runnable(cls, document: Any) -> Self:
+        """Decode a release file for the scheduler, and fill in each `config`. Raises msgspec.ValidationError."""
+        try:
+            release = replace(msgspec.convert(document, cls), decoded_from=document)
+        except msgspec.ValidationError:
+            msgspec.convert(_without_free_keys(document), cls)
+            release = cls.read(document)
+        for kind in ("daemons", "commands"):
+            for entry in document.get(kind, {}).values():
+                _require_values(kind, entry)
+        return release.map_services(
+            lambda name, record: record if record.config else replace(record, config=f"/config/{name}.yaml")
+        )
+
+    @cached_property
+    def runnable(self) -> Self | None:
+        """The release as the scheduler will see it, or None if that would refuse it."""
+        try:
+            return self.read_runnable(self.document)
+        except msgspec.ValidationError:
+            return None
+
     @cached_property
     def document(self) -> Mapping[str, Any]:
         """The release as it is stored. Only the fields that were replaced differ from what was read."""
@@ -127,6 +184,29 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
     @property
     def services(self) -> dict[str, ServiceRecord]:
         return {**self.daemons, **self.commands}
+
+    @property
+    def images(self) -> list[str]:
+        return sorted({record.image for record in (*self.daemons.values(), *self.commands.values())})
+
+    @property
+    def max_wait_s(self) -> int:
+        """How long a connection may wait during a pause: not at all if an older manor made the release."""
+        if self.pause_max_wait is not None:
+            return self.pause_max_wait
+        return MAX_WAIT_S if self.origin is not None and self.origin.holds_connections else 0
+
+    @cached_property
+    def service_mounts(self) -> Mapping[str, ServiceMounts]:
+        """The volumes of each daemon and command."""
+        mounts = {
+            name: ServiceMounts.of(record.named_volumes, record.shipped_volumes, record.volume_mounts)
+            for name, record in {**self.commands, **self.daemons}.items()
+        }
+        counts = {name: options.get("instances") for name, options in self.declared("daemons").items()}
+        on_every_node = [name for name, count in counts.items() if isinstance(count, Mapping) and "per-node" in count]
+        per_node = unpinned_volumes(((name, mounts[name].volumes) for name in self.daemons), on_every_node)
+        return {name: replace(service, per_node=service.volumes & per_node) for name, service in mounts.items()}
 
     @property
     def named_volumes(self) -> set[str]:
@@ -189,6 +269,26 @@ class ReleaseBase(msgspec.Struct, frozen=True, kw_only=True):
 def _read_services(entries: object) -> dict[str, ServiceRecord]:
     named = entries.items() if isinstance(entries, Mapping) else ()
     return {name: convert_leniently(entry, ServiceRecord) for name, entry in named if isinstance(entry, Mapping)}
+
+
+def _without_free_keys(document: Any) -> Any:
+    def without(keys: frozenset[str], part: Any) -> Any:
+        return {key: part[key] for key in part if key not in keys} if isinstance(part, Mapping) else part
+
+    rest = without(_FREE_KEYS, document)
+    for kind in ("daemons", "commands"):
+        if isinstance(rest, dict) and isinstance(rest.get(kind), Mapping):
+            rest[kind] = {name: without(_FREE_SERVICE_KEYS, entry) for name, entry in rest[kind].items()}
+    return rest
+
+
+def _require_values(kind: str, entry: Mapping[str, Any]) -> None:
+    """Refuse a service that lacks what the struct leaves optional for a release that is not built yet."""
+    if "image" not in entry:
+        raise msgspec.ValidationError(f"Object missing required field `image` - at `$.{kind}[...]`")
+    for key in _NEVER_NULL:
+        if entry.get(key, "") is None:
+            raise msgspec.ValidationError(f"Expected a value, got `null` - at `$.{kind}[...].{key}`")
 
 
 def _apply_difference(document: Any, before: Any, after: Any) -> Any:

@@ -22,10 +22,11 @@ import msgspec
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
+from manor.model.release import UpdateWatch
 from manor.model.responses import Phase
 from manor.model.schedule import found_at
 from manor.model.verdict import Counts, Verdict
-from manor.model.versions import UpdateWatch, version_key
+from manor.model.versions import version_key
 from manor.volumes.merge import merge_operations, merge_pins
 from manor.volumes.operation import Operation
 from manor.volumes.pin import State

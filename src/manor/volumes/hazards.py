@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from enum import StrEnum
 from pathlib import PurePosixPath
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
-from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes, per_node_volumes, read_mounts
+from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX, ServiceMounts, name_volumes
 from manor.volumes.stores import Store
 
 
@@ -59,8 +58,8 @@ class VolumeHazard(msgspec.Struct, frozen=True, kw_only=True):
 
 def find_hazards(
     project: str,
-    current: Mapping[str, Any],
-    wanted: Mapping[str, Any],
+    current: Mapping[str, ServiceMounts],
+    wanted: Mapping[str, ServiceMounts],
     existing: Collection[str],
     *,
     is_rollback: bool = False,
@@ -70,34 +69,31 @@ def find_hazards(
 
     Args:
         project: the sandbox that holds the volumes.
-        current: the metadata of the running release; of the last one if the project is down.
-        wanted: the metadata of the next release.
+        current: the mounts of the running release; of the last one if the project is down.
+        wanted: the mounts of the next release.
         existing: the names of the project's volumes that exist, without the project's name.
         is_rollback: `wanted` has run before, so it cannot be edited, and its volumes should exist.
         orphans: services that `wanted` keeps although the Compose file no longer has them.
     """
     with_host = frozenset({*existing, HOST})
-    change = _Change(project, read_mounts(current), read_mounts(wanted), with_host, is_rollback, orphans)
+    change = _Change(project, current, wanted, with_host, is_rollback, orphans)
     hazards: dict[tuple[str, str], VolumeHazard] = {}
-    spread = change.compare_spread(per_node_volumes(current), per_node_volumes(wanted))
-    for hazard in (*change.hazards(), *spread):
+    for hazard in change.hazards():
         hazards.setdefault((hazard.service, hazard.volume), hazard)
     return list(hazards.values())
 
 
 def find_idle_volume_hazards(
-    current: Mapping[str, Any], wanted: Mapping[str, Any], existing: Collection[str]
+    current: Mapping[str, ServiceMounts], wanted: Mapping[str, ServiceMounts], existing: Collection[str]
 ) -> Iterator[VolumeHazard]:
     """Yield a hazard for each added service that starts empty beside data that an earlier release has left behind."""
-    before = read_mounts(current)
-    after = read_mounts(wanted)
-    mounted = {volume for mounts in (*before.values(), *after.values()) for volume in mounts.volumes}
+    mounted = {volume for mounts in (*current.values(), *wanted.values()) for volume in mounts.volumes}
     idle = [volume for volume in existing if volume not in mounted and not volume.endswith(NETWORK_ANCHOR_SUFFIX)]
     if not idle:
         return
-    for service, mounts in sorted(after.items()):
+    for service, mounts in sorted(wanted.items()):
         created = mounts.volumes.difference(mounts.shipped, existing)
-        if created and service not in before:
+        if created and service not in current:
             start = f"`{service}` would start on the empty volume `{min(created)}`"
             yield VolumeHazard(
                 kind=HazardKind.EMPTY,
@@ -130,6 +126,7 @@ class _Change(msgspec.Struct, frozen=True):
             yield from self._unmounted(service, successor)
         if self.is_rollback:
             yield from self._deleted()
+        yield from self._compare_spread()
 
     def _successor(self, service: str) -> str | None:
         """Return the service's name in the wanted release. A renamed one is recognised by its mounts."""
@@ -232,8 +229,10 @@ class _Change(msgspec.Struct, frozen=True):
             remedy = "remove that mount if the directory has data"
             yield self._hazard(HazardKind.UNMOUNTED, service, source.parts[0], consequence, remedy)
 
-    def compare_spread(self, was_per_node: set[str], per_node: set[str]) -> Iterator[VolumeHazard]:
+    def _compare_spread(self) -> Iterator[VolumeHazard]:
         """Yield the volumes that change between one for the cluster and one on each node."""
+        was_per_node = {volume for mounts in self.before.values() for volume in mounts.per_node}
+        per_node = {volume for mounts in self.after.values() for volume in mounts.per_node}
         for service, old in sorted(self.before.items()):
             for volume in sorted(old.volumes & self.existing & (was_per_node ^ per_node)):
                 if volume in per_node:

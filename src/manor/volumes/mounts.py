@@ -1,14 +1,12 @@
-"""Which volumes the services of a release mount, as its metadata records them."""
+"""Which volumes the services of a release mount. `ReleaseSpec.service_mounts` returns these types."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Mapping
 from pathlib import PurePosixPath
-from typing import Any, Final
+from typing import Final, Self
 
 import msgspec
-
-from manor.delivery.releases import MOUNTS_KEY
 
 NETWORK_ANCHOR_SUFFIX: Final = ".network"  # of the empty volume that keeps a sidecar on its service's node
 HOST: Final = "/"  # stands for a volume in the mount of a node's directory, whose path is the `subpath`
@@ -35,6 +33,16 @@ class ServiceMounts(msgspec.Struct, frozen=True):
     volumes: frozenset[str]
     shipped: frozenset[str]  # those that start with the release's files
     by_path: Mapping[str, VolumeMount]  # empty in a release that an older manor made
+    per_node: frozenset[str] = frozenset()  # those among the `unpinned_volumes` of its release
+
+    @classmethod
+    def of(cls, named: Iterable[str], shipped: Collection[str], by_path: Mapping[str, VolumeMount]) -> Self:
+        """Return a service's mounts without the network anchors, which hold no data."""
+        written = {mount.volume for mount in by_path.values() if not mount.read_only}
+        names = (*named, *shipped)
+        volumes = frozenset(name for name in names if name in written or not name.endswith(NETWORK_ANCHOR_SUFFIX))
+        known = {path: mount for path, mount in by_path.items() if mount.volume in volumes or mount.volume == HOST}
+        return cls(volumes, frozenset(shipped), known)
 
     @property
     def has_data(self) -> bool:
@@ -67,25 +75,6 @@ class ServiceMounts(msgspec.Struct, frozen=True):
         return not all(self.by_path[path].read_only for path in paths)
 
 
-def read_mounts(release: Mapping[str, Any]) -> dict[str, ServiceMounts]:
-    """Return the volumes of each daemon and command in a release's metadata."""
-    processes = {**(release.get("commands") or {}), **(release.get("daemons") or {})}
-    return {name: _service_mounts(process) for name, process in processes.items() if isinstance(process, Mapping)}
-
-
-def read_only_volumes(volume_mounts: object) -> set[str]:
-    """Return the volumes that a process mounts, but nowhere for writing, given its `volume_mounts`."""
-    mounts = _parse_mounts(volume_mounts).values()
-    return {mount.volume for mount in mounts} - {mount.volume for mount in mounts if not mount.read_only}
-
-
-def _parse_mounts(volume_mounts: object) -> dict[str, VolumeMount]:
-    try:
-        return msgspec.convert(volume_mounts or {}, dict[str, VolumeMount])
-    except msgspec.ValidationError:  # release files are free-form, so the key may be a user's own
-        return {}
-
-
 def unpinned_volumes(mounts: Iterable[tuple[str, Iterable[str]]], per_node_daemons: Container[str]) -> set[str]:
     """Return the volumes of which each node has its own, because all their daemons run on every node.
 
@@ -101,25 +90,5 @@ def unpinned_volumes(mounts: Iterable[tuple[str, Iterable[str]]], per_node_daemo
     return everywhere - pinned
 
 
-def per_node_volumes(release: Mapping[str, Any]) -> set[str]:
-    """Return the `unpinned_volumes` of a release file."""
-    role = release.get("role")
-    declared = (role.get("daemons") if isinstance(role, Mapping) else None) or {}
-    daemons = read_mounts({"daemons": release.get("daemons")})
-    counts = {name: (declared.get(name) or {}).get("instances") for name in daemons}
-    per_node = [name for name, count in counts.items() if isinstance(count, Mapping) and "per-node" in count]
-    return unpinned_volumes(((name, mounts.volumes) for name, mounts in daemons.items()), per_node)
-
-
 def name_volumes(names: Collection[str]) -> str:
     return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"
-
-
-def _service_mounts(process: Mapping[str, Any]) -> ServiceMounts:
-    by_path = _parse_mounts(process.get(MOUNTS_KEY))
-    shipped = frozenset(process.get("shipped_volumes") or ())
-    names = shipped.union(process.get("named_volumes") or ())
-    written = {mount.volume for mount in by_path.values() if not mount.read_only}
-    volumes = frozenset(name for name in names if name in written or not name.endswith(NETWORK_ANCHOR_SUFFIX))
-    known = {path: mount for path, mount in by_path.items() if mount.volume in volumes or mount.volume == HOST}
-    return ServiceMounts(volumes, shipped, known)

@@ -9,7 +9,7 @@ import pytest
 from manor import cli
 from manor.client.problems import fetch_problems
 from manor.http.client import Client
-from manor.model.release import ImageSource
+from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import CertificateInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import image_sources, is_compose_project
@@ -50,10 +50,10 @@ def test_only_what_the_compiler_wrote_is_a_project(tmp_path):
 
 
 def test_a_release_records_the_images_of_the_file(tmp_path):
-    sources = image_sources(compiled_release(tmp_path))
+    sources = image_sources(ReleaseSpec.read(compiled_release(tmp_path)))
     assert (sources["web"], sources["cache"]) == (ImageSource(build="."), ImageSource(image="redis:7.4.2"))
-    assert image_sources({"daemons": {"web": {"image": "shop-web.1"}}}) == {}, "an older client's"
-    assert image_sources({"daemons": {"web": {"source": 7}}, "commands": []}) == {}
+    assert image_sources(ReleaseSpec.read({"daemons": {"web": {"image": "shop-web.1"}}})) == {}, "an older client's"
+    assert image_sources(ReleaseSpec.read({"daemons": {"web": {"source": 7}}, "commands": []})) == {}
 
 
 def test_a_domain_is_https_unless_it_gets_no_certificate(tmp_path):

@@ -9,6 +9,7 @@ import yaml
 
 from manor.deployment.plan.guarantees import describe_guarantees
 from manor.model.backup_status import report_backups
+from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
 from manor.model.schedule import found_at
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
@@ -62,7 +63,7 @@ def cluster(nodes=3, **facts):
 
 
 def promised(release, topic, service="web", **facts):
-    found = find_guarantees(release, cluster(**facts))
+    found = find_guarantees(ReleaseSpec.read(release), cluster(**facts))
     (guarantee,) = (guarantee for guarantee in found if guarantee.topic is topic and service in guarantee.services)
     return guarantee
 
@@ -259,7 +260,7 @@ def test_a_new_project_depends_on_as_many_nodes_as_predicted(tmp_path, options, 
 def test_the_prediction_awaits_a_node_as_the_scheduler_does(tmp_path, state, count):
     facts = cluster(pins={"shop/data": VolumePin(host="n1", ts=1, exists=True)})
     facts.nodes["n1"] = NodeInfo(state=state)
-    assert find_guarantees(stateful_project(tmp_path), facts)[-1].node_count == count
+    assert find_guarantees(ReleaseSpec.read(stateful_project(tmp_path)), facts)[-1].node_count == count
 
 
 @pytest.mark.parametrize(
@@ -277,7 +278,7 @@ def test_scattered_volumes_get_the_command_that_gathers_them(tmp_path, options, 
     facts = msgspec.structs.replace(facts, databases={"db": "data"})
     if dead:
         facts.nodes[dead] = msgspec.structs.replace(facts.nodes[dead], state="dead")
-    found = find_guarantees(stateful_project(tmp_path, **options), facts)
+    found = find_guarantees(ReleaseSpec.read(stateful_project(tmp_path, **options)), facts)
     (guarantee,) = (one for one in found if one.topic is Topic.NODE_FAILURE and "queue" in one.services)
     assert guarantee.detail == "the project depends on 3 nodes: volumes keep web on n1; db on n2; queue on n3"
     *gathering, restore, ceph = guarantee.remedy.splitlines()
@@ -294,7 +295,7 @@ def test_each_volume_says_what_a_lost_disk_costs(tmp_path, nodes):
         "shop/uploads": ContinuousBackup(spans=growing, every_s=300),
     }
     pins = {key: VolumePin(host="n1", ts=1, exists=True, continuous=one) for key, one in continuous.items()}
-    found = find_guarantees(unbuilt_release(tmp_path, DJANGO).metadata, cluster(nodes, pins=pins))
+    found = find_guarantees(unbuilt_release(tmp_path, DJANGO).spec, cluster(nodes, pins=pins))
     rows = "seconds" if nodes > 1 else "about a minute"
     expected = f"a lost disk costs {rows} of writes to `data`; about 5 minutes of writes to `uploads`"
     assert [(one.topic, one.loss) for one in found if one.loss] == [(Topic.NODE_FAILURE, expected)]
@@ -308,7 +309,7 @@ def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     hosts = {"shop/data": "node1", "shop/uploads": "node2"}
     pins = {key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()}
     facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins)
-    text = "\n".join(describe_guarantees("shop", find_guarantees(release, facts)))
+    text = "\n".join(describe_guarantees("shop", find_guarantees(ReleaseSpec.read(release), facts)))
     assert text in (DOCS / "reference/guarantees.md").read_text(), text
 
 
@@ -321,7 +322,7 @@ def test_backups_are_not_asked_for_once_they_are_enabled_although_no_volume_exis
         backups = report_backups(read_backup_status(node.status_file), [])
         report = {"id": "n", "hostname": "n", "at": 0, "backups": msgspec.to_builtins(backups)}
         nodes = {name: msgspec.convert({"report": report}, NodeInfo) for name in ("n1", "n2")}
-        found = find_guarantees(release, ClusterFacts(nodes=nodes))
+        found = find_guarantees(ReleaseSpec.read(release), ClusterFacts(nodes=nodes))
         return "it needs backups" in "\n".join(describe_guarantees("shop", found))
 
     node.config_file.touch()

@@ -13,7 +13,7 @@ from manor.config.errors import ManorError
 from manor.model.declaration import Autoscale, parse_speed, read_declaration
 from manor.model.role_state import Parent, Scaling, merge_cluster, merge_role
 from manor.model.schedule import hash_of
-from manor.model.versions import read_versions
+from manor.model.versions import read_releases
 from manor.verwalter.scheduler.engines import SchedulerLoadFailed
 from manor.verwalter.scheduler.roles.autoscaling import scale
 from manor.verwalter.scheduler.simulation import SimulatedRound
@@ -85,7 +85,7 @@ def test_who_does_not_answer_is_not_asked_long_before_it_is_dead() -> None:
 
 def test_a_process_is_configured_by_the_file_of_its_name() -> None:
     said = {"daemons": {"web": {"image": "a"}, "old": {"image": "a", "config": "/config/web.yaml"}}}
-    found = read_versions({"v1": said}).usable["v1"]
+    found = read_releases({"v1": said}).usable["v1"]
     assert {name: one.config for name, one in found.daemons.items()} == {
         "web": "/config/web.yaml",
         "old": "/config/web.yaml",

@@ -185,6 +185,7 @@ CHANGES = Changes(
     },
     members={
         "deployment.assemble.image_pins:ImagePins.record": "compatibility.retired.release_passes:record_pins",
+        "deployment.release:BuiltRelease.contents": "compatibility.retired.release_readers:contents",
         "deployment.session:Session.agent": "compatibility.retired.deployment.session:agent",
         "deployment.session:Session.reads": "compatibility.retired.deployment.session:reads",
     },

@@ -4,6 +4,9 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
+        "volumes.mounts:per_node_volumes": "compatibility.retired.release_readers:per_node_volumes",
+        "volumes.mounts:read_mounts": "compatibility.retired.release_readers:read_mounts",
+        "volumes.mounts:read_only_volumes": "compatibility.retired.release_readers:read_only_volumes",
         "volumes.operation:Stage": "Milestone",
         "volumes.path_volumes:deployed_mounts": "model.views.volumes:deployed_mounts",
         "volumes.policy.failover:Failover": "verwalter.scheduler.roles.replication_round:Failover",
@@ -19,4 +22,14 @@ CHANGES = Changes(
         "volumes.status:Observation",
         "volumes.status:VolumeStatus",
     ],
+    forms={
+        "volumes.hazards:find_hazards": {
+            "current": "compatibility.retired.release_readers:as_service_mounts",
+            "wanted": "compatibility.retired.release_readers:as_service_mounts",
+        },
+        "volumes.hazards:find_idle_volume_hazards": {
+            "current": "compatibility.retired.release_readers:as_service_mounts",
+            "wanted": "compatibility.retired.release_readers:as_service_mounts",
+        },
+    },
 )

@@ -18,7 +18,7 @@ from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.formats.container import ContainerConfig, DataVolume, Secret, SecretFile
 from manor.model.release import ReleaseSpec
 from manor.volumes.engines import LOGIN_VARIABLES
-from manor.volumes.mounts import VolumeMount, read_mounts
+from manor.volumes.mounts import VolumeMount
 
 T = TypeVar("T")
 
@@ -77,7 +77,7 @@ def find_start_first_databases(
 
 def review_dumps(release: BuiltRelease) -> Iterator[str]:
     """Yield a warning for each volume whose backup command cannot see all that is written to it."""
-    services = read_mounts(release.metadata)
+    services = release.spec.service_mounts
     for volume, backup in release.spec.declared("backups").items():
         mounts = [mount for service in services.values() for mount in service.by_path.values()]
         written = {mount.subpath for mount in mounts if mount.volume == volume and not mount.read_only}

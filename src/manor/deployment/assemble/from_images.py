@@ -31,7 +31,6 @@ from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.rules.releases import declaration_problems, declared_role
-from manor.model.versions import Version
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.query_check import promql_problems
 from manor.volumes.mounts import HOST, VolumeMount
@@ -43,7 +42,7 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
     release = _with_images(compiled.root, compiled.name, role, spec)
     # Unlike the compiler's check, this one sees the orphans and the images' own volumes.
     try:
-        problems = _role_problems(declared_role(spec.role, (), ()), release.contents())
+        problems = _role_problems(declared_role(spec.role, (), ()), release.require_runnable())
     except ConfigError as error:
         problems = [(problem.path, problem.text) for problem in error.problems]
     if problems:
@@ -66,7 +65,7 @@ def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
     release = _with_images(directory, name, role, ReleaseSpec.read(document))
     if not declares or role.release is None:
         return release
-    declaration = read_declaration(directory / role.release, release.contents())
+    declaration = read_declaration(directory / role.release, release.require_runnable())
     return release.with_spec(replace(release.spec, role=declaration))
 
 
@@ -152,7 +151,7 @@ def _may_hide_data(path: str, volume: object) -> bool:
     return not isinstance(volume, SecretFile | Secrets)
 
 
-def read_declaration(file: Path, contents: Version | None = None) -> Any:
+def read_declaration(file: Path, contents: ReleaseSpec | None = None) -> Any:
     """Return the `role:` section with its scalars as written, so that `3.10` stays `3.10`. Raises ConfigError."""
     parsed = parse(file.read_bytes(), str(file), VERWALTER)
     assert isinstance(parsed.root, nodes.Mapping)
@@ -163,6 +162,6 @@ def read_declaration(file: Path, contents: Version | None = None) -> Any:
     return core_value(document.root, [], typed=False)
 
 
-def _role_problems(role: Role, contents: Version | None) -> list[tuple[KeyPath, str]]:
+def _role_problems(role: Role, contents: ReleaseSpec | None) -> list[tuple[KeyPath, str]]:
     mismatches = () if contents is None else declaration_problems(role, contents)
     return [*mismatches, *promql_problems(role)]

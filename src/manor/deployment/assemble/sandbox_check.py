@@ -93,14 +93,16 @@ def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
 
 def _entries(release: BuiltRelease) -> Iterator[tuple[str, ProcessEntry]]:
     """Return the lithos entries that the release will become, with stand-ins for addresses and allocated ports."""
-    contents = release.contents()
+    contents = release.require_runnable()
     role = declared_role(contents.role, contents.daemons, contents.commands)
     for name, process in contents.daemons.items():
         ports = {variable: str(span.first) for variable, span in role.daemons[name].ports.items()}
         yield (
             name,
             ProcessEntry(
-                image=process.image, config=process.config, variables=_resolved(role.daemons[name].variables) | ports
+                image=process.image,
+                config=process.config or "",
+                variables=_resolved(role.daemons[name].variables) | ports,
             ),
         )
     for name, process in contents.commands.items():
@@ -109,7 +111,7 @@ def _entries(release: BuiltRelease) -> Iterator[tuple[str, ProcessEntry]]:
             ProcessEntry(
                 kind="Command",
                 image=process.image,
-                config=process.config,
+                config=process.config or "",
                 variables=_resolved(role.commands[name].variables),
             ),
         )

@@ -9,13 +9,13 @@ from collections.abc import Iterator, Mapping
 
 from manor.deployment.state import ProjectState
 from manor.model.release import ReleaseSpec
-from manor.volumes.mounts import HOST, ServiceMounts, read_mounts
+from manor.volumes.mounts import HOST, ServiceMounts
 
 
 def find_login_changes(state: ProjectState, wanted: ReleaseSpec) -> Iterator[tuple[str, dict[str, str]]]:
     """Yield each such service of the running release, with the ciphertexts of its wanted login variables."""
-    before = read_mounts({"daemons": state.release.document.get("daemons")})
-    after = read_mounts({"daemons": wanted.document.get("daemons")})
+    before = {name: state.release.service_mounts[name] for name in state.release.daemons}
+    after = {name: wanted.service_mounts[name] for name in wanted.daemons}
     ciphertexts = wanted.encrypted or {}
     for service, old in sorted(before.items()):
         renamed = [new for name, new in after.items() if name not in before]

@@ -27,18 +27,18 @@ from manor.deployment.plan.steps import (
 from manor.deployment.release import DeployFailed
 from manor.deployment.state import ProjectState, facts_of
 from manor.model.declaration import PerNode, Role
-from manor.model.release import ReleaseSpec
+from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.role_state import Setup, Slot
 from manor.model.rules.forecast import forecast_update
 from manor.model.rules.one_writer import hands_over, must_stop_first, scaling_refusal
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.releases import declared_role
 from manor.model.rules.role import RoleRound, daemon_setup
-from manor.model.versions import Process, Version, read_versions, version_key
+from manor.model.versions import version_key
 from manor.model.views.guarantees import find_guarantees
 from manor.vagga.steps.image_config import is_image_volume
 from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
-from manor.volumes.mounts import HOST, read_mounts
+from manor.volumes.mounts import HOST
 
 
 class _Contents(msgspec.Struct, frozen=True):
@@ -46,10 +46,10 @@ class _Contents(msgspec.Struct, frozen=True):
 
     role: Role
     daemons: Mapping[str, Setup]
-    release: Version
+    release: ReleaseSpec
 
     @property
-    def commands(self) -> Mapping[str, Process]:
+    def commands(self) -> Mapping[str, ServiceRecord]:
         return self.release.commands
 
 
@@ -97,13 +97,13 @@ def _goes_forward(state: ProjectState, wanted: Wanted) -> bool:
 
 
 def _read_contents(spec: ReleaseSpec) -> _Contents:
-    version = read_versions({"v0": spec.document}).usable.get("v0") or Version()
+    version = spec.runnable or ReleaseSpec()
     role = _read_role(version.role, version)
     daemons = {name: daemon_setup(process, role.daemons[name]) for name, process in version.daemons.items()}
     return _Contents(role, daemons, version)
 
 
-def _read_role(declaration: object, processes: Version | Slot) -> Role:
+def _read_role(declaration: object, processes: ReleaseSpec | Slot) -> Role:
     try:
         return declared_role(declaration or {}, processes.daemons, processes.commands)
     except ConfigError:  # a newer manor has deployed it, which must not keep this one from replacing it
@@ -141,7 +141,7 @@ def _tied_to_volumes(old: _Contents, new: _Contents) -> Iterator[tuple[str, set[
             yield name, _mounted_by(process)
 
 
-def _mounted_by(process: Process) -> set[str]:
+def _mounted_by(process: ServiceRecord) -> set[str]:
     return {*process.named_volumes, *process.shipped_volumes}
 
 
@@ -263,7 +263,7 @@ def _volume_steps(state: ProjectState, old: ReleaseSpec, new: ReleaseSpec) -> It
 
 def _mounted_volumes(state: ProjectState, release: ReleaseSpec) -> set[str]:
     mounted: set[str] = set()
-    for mounts in read_mounts(release.document).values():
+    for mounts in release.service_mounts.values():
         unwritten = mounts.shipped - state.volumes
         mounted |= mounts.volumes - unwritten
     return mounted
@@ -279,8 +279,8 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
             yield Hazard(f"the node does not show the release {hidden}, so its volumes are unchecked; {remedy}")
         return
     is_rollback = wanted.rollback_to is not None
-    old = state.release.document
-    new = wanted.release.document
+    old = state.release.service_mounts
+    new = wanted.release.service_mounts
     for hazard in find_hazards(state.sandbox, old, new, state.volumes, is_rollback=is_rollback, orphans=wanted.orphans):
         if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data, state.stores):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
@@ -296,7 +296,7 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
 def _shared_database_hazards(release: ReleaseSpec) -> Iterator[Hazard]:
     """Yield a hazard for each service whose database server would wait for that of another service."""
     owners: dict[PurePosixPath, str] = {}
-    for service, mounts in sorted(read_mounts(release.document).items()):
+    for service, mounts in sorted(release.service_mounts.items()):
         for source in filter(None, map(mounts.source_at, mounts.databases)):
             volume = source.parts[0]
             if volume != HOST and mounts.may_write(volume) and owners.setdefault(source, service) != service:

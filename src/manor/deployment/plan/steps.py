@@ -12,9 +12,8 @@ from msgspec.structs import force_setattr, replace
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
-from manor.model.release import ReleaseSpec
+from manor.model.release import ReleaseSpec, UpdateWatch
 from manor.model.responses import RoleInfo
-from manor.model.versions import UpdateWatch
 
 if TYPE_CHECKING:
     from manor.model.views.guarantees import Guarantee

@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.model.declaration import PerNode, Role, Scaled
+from manor.model.release import ReleaseSpec
 from manor.model.role_state import RoleState, Slot, Update
 from manor.model.rules.role import RoleRound
-from manor.model.versions import Version, Versions
+from manor.model.versions import Versions
 from manor.volumes.pin import VolumePin
 
 
 def role_without_nodes(
-    name: str, declaration: Role, state: RoleState, releases: Mapping[str, Version], pins: Mapping[str, VolumePin]
+    name: str, declaration: Role, state: RoleState, releases: Mapping[str, ReleaseSpec], pins: Mapping[str, VolumePin]
 ) -> RoleRound:
     """Return a role that its releases declare."""
     return RoleRound(
@@ -31,7 +32,7 @@ def role_without_nodes(
 
 
 def forecast_role(
-    name: str, release: Version, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+    name: str, release: ReleaseSpec, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
 ) -> RoleRound:
     """Return the role as it will be once it runs a release. Raises ConfigError."""
     version = "v0"
@@ -55,7 +56,7 @@ def forecast_update(
     declaration: Role,
     source: Slot,
     target: Slot,
-    releases: Mapping[str, Version],
+    releases: Mapping[str, ReleaseSpec],
     pins: Mapping[str, VolumePin],
     databases: Mapping[str, str],
 ) -> RoleRound:

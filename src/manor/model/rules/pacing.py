@@ -10,7 +10,6 @@ from manor.model.rules.handover import awaits_successor
 from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, successors
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.volumes.mounts import read_only_volumes
 
 
 class Order(Enum):
@@ -42,7 +41,7 @@ def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
         return volumes
     release = role.versions.usable.get(contents.version)
     process = None if release is None else release.daemons.get(name) or release.commands.get(name)
-    return volumes - read_only_volumes(process and process.volume_mounts)
+    return volumes if process is None else volumes - process.read_only_volumes
 
 
 def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:

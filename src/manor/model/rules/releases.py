@@ -19,9 +19,10 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.model.declaration import Command, Daemon, Pin, Role
 from manor.model.ingress.routes import HOST_MODE_SUFFIX
+from manor.model.release import ReleaseSpec
 from manor.model.rules.nodes import Node
 from manor.model.schedule import ENTRY_SUFFIX, found_at
-from manor.model.versions import Version, Versions
+from manor.model.versions import Versions
 
 
 def declared_role(declaration: Any, daemons: Iterable[str], commands: Iterable[str]) -> Role:
@@ -62,7 +63,7 @@ def for_older_clients(declaration: Any) -> Any:
     return declaration | {"daemons": daemons} if daemons else declaration
 
 
-def declaration_problems(role: Role, release: Version) -> Iterator[tuple[tuple[str, ...], str]]:
+def declaration_problems(role: Role, release: ReleaseSpec) -> Iterator[tuple[tuple[str, ...], str]]:
     """Yield what a release may not declare, and names that it does not contain, by option path."""
     for field in ("template", "sandbox", "runtime", "vars", "with_"):
         if getattr(role, field) != getattr(Role(), field):
@@ -101,7 +102,7 @@ def declaring_versions(versions: Versions) -> Versions:
     return found
 
 
-def _problem(release: Version) -> str | None:
+def _problem(release: ReleaseSpec) -> str | None:
     if not isinstance(release.role, dict):
         return "it has no `role:` mapping, and roles.yaml does not declare the role"
     try:

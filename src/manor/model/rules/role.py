@@ -10,11 +10,12 @@ from typing import Any, Final
 import msgspec
 
 from manor.model.declaration import OF_THE_ROLE, Daemon, Role
+from manor.model.release import ServiceRecord
 from manor.model.reports import Instance
 from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
-from manor.model.versions import Process, Versions
+from manor.model.versions import Versions
 from manor.volumes.pin import VolumePin
 
 _PROBATION_PER_RESTART_MS: Final = 3_000
@@ -116,7 +117,7 @@ class RoleRound:
         commands = {
             key: Setup(
                 image=one.image,
-                config=one.config,
+                config=one.config or "",
                 variables=role.commands[key].variables,
                 volumes=sorted(one.named_volumes),
                 shipped_volumes=sorted(one.shipped_volumes),
@@ -268,7 +269,7 @@ class RoleRound:
         process = self.released_daemon(daemon, slot)
         return process is not None and process.min_age_once
 
-    def released_daemon(self, daemon: str, slot: str) -> Process | None:
+    def released_daemon(self, daemon: str, slot: str) -> ServiceRecord | None:
         """Return the daemon's entry in the slot's release, if releases declare the role."""
         release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
         return None if release is None else release.daemons.get(daemon)
@@ -357,12 +358,12 @@ def other_slot(slot: str) -> str:
     return "b" if slot == "a" else "a"
 
 
-def daemon_setup(process: Process, daemon: Daemon) -> Setup:
+def daemon_setup(process: ServiceRecord, daemon: Daemon) -> Setup:
     """Return what a daemon's instances start with. An update replaces them if this or the placement changes."""
     needs = daemon.resources or process.resources
     return Setup(
         image=process.image,
-        config=process.config,
+        config=process.config or "",
         variables=daemon.variables,
         cpu=needs.cpu,
         memory=needs.memory,

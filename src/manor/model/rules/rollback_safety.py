@@ -13,11 +13,11 @@ from enum import Enum
 from typing import NamedTuple
 
 from manor.model.data_observation import DataObservation
+from manor.model.release import ServiceRecord
 from manor.model.role_state import LeftData, Update
 from manor.model.rules.pacing import writable_in_slot
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import found_at
-from manor.model.versions import Process
 from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX
 
 
@@ -118,8 +118,7 @@ def _doubts(role: RoleRound, update: Update) -> Iterator[str]:
             yield f"{name} has a new base image"
         if name not in before and name in role.declaration.daemons and written_volumes(role, update.target, name):
             yield f"{name} is new to its volume"
-        mounts = after[name].volume_mounts if name in after else None
-        if isinstance(mounts, Mapping) and any(found_at(mount, "volume") == HOST for mount in mounts.values()):
+        if name in after and any(mount.volume == HOST for mount in after[name].volume_mounts.values()):
             yield f"{name} writes to a directory of its node"
 
 
@@ -127,12 +126,12 @@ def _all_written_volumes(role: RoleRound, slot: str) -> set[str]:
     return {volume for name in _processes(role, slot) for volume in written_volumes(role, slot, name)}
 
 
-def _processes(role: RoleRound, slot: str) -> Mapping[str, Process]:
+def _processes(role: RoleRound, slot: str) -> Mapping[str, ServiceRecord]:
     release = role.versions.usable.get(role.state.slots[slot].version)
-    return {} if release is None else release.commands | release.daemons
+    return {} if release is None else {**release.commands, **release.daemons}
 
 
-def _keeps_base_image(before: Process, after: Process) -> bool:
+def _keeps_base_image(before: ServiceRecord, after: ServiceRecord) -> bool:
     """Return whether both are the same pulled image, or were built from the same ones.
 
     Shared layers would prove nothing: they do not mark where a base ends, and two major versions often share most.
@@ -142,11 +141,11 @@ def _keeps_base_image(before: Process, after: Process) -> bool:
     if _image_ids(before) != _image_ids(after) or before.untracked_bases != after.untracked_bases:
         return False
     # A `before-deploy` command has no source of its own, and its service is compared too.
-    is_built = [process.source is None or found_at(process.source, "build") for process in (before, after)]
-    is_named_by_digest = "@sha256:" in str(found_at(after.source, "image"))
+    is_built = [process.source is None or process.source.build for process in (before, after)]
+    is_named_by_digest = after.source is not None and "@sha256:" in (after.source.image or "")
     return all(is_built) or bool(_image_ids(after)) or (is_named_by_digest and before.source == after.source)
 
 
-def _image_ids(process: Process) -> list[str]:
+def _image_ids(process: ServiceRecord) -> list[str]:
     records = process.image_digests if isinstance(process.image_digests, list) else []
     return sorted(str(found_at(record, "id")) for record in records)

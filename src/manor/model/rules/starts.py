@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from manor.model.release import ServiceRecord
 from manor.model.reports import Instance, cannot_start
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.versions import Process
 
 RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
 STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be started may take to become ready
@@ -161,7 +161,7 @@ def may_convert_data(role: RoleRound, update: Update, daemon: str) -> bool:
     return before.image != process.image
 
 
-def _released(role: RoleRound, slot: Slot, daemon: str) -> Process | None:
+def _released(role: RoleRound, slot: Slot, daemon: str) -> ServiceRecord | None:
     release = role.versions.usable.get(slot.version)
     return None if release is None else release.daemons.get(daemon)
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from manor.delivery.project_section import read_project_section
+from manor.model.release import UpdateWatch
 from manor.model.rules.pacing import writable_volumes
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Assessment, Safety
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.versions import UpdateWatch
 
 
 def watch_settings(role: RoleRound, version: str) -> UpdateWatch | None:
@@ -18,7 +17,7 @@ def watch_settings(role: RoleRound, version: str) -> UpdateWatch | None:
     if release is None or role.sandbox is None:
         return None
     if release.update_watch is None:
-        return UpdateWatch() if read_project_section(release.project) else None
+        return UpdateWatch() if release.project else None
     return None if release.update_watch.action == "off" else release.update_watch
 
 

@@ -31,7 +31,7 @@ def _has_generated_names(schedule: Schedule, role: str) -> bool:
 
 def image_sources(release: ReleaseSpec) -> dict[str, ImageSource]:
     """Return the image sources by service. Releases of older clients do not record them."""
-    services = ReleaseSpec.read(release).services  # released callers pass a document
+    services = release.services
     return {
         name: record.source for name, record in services.items() if record.source and record.source != ImageSource()
     }

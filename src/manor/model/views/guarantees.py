@@ -27,9 +27,8 @@ from manor.model.rules.nodes import machine_labels
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
-from manor.model.versions import read_versions
 from manor.model.views.data_loss import describe_loss
-from manor.volumes.mounts import ServiceMounts, read_mounts
+from manor.volumes.mounts import ServiceMounts
 from manor.volumes.pin import VolumePin
 
 STOP_FIRST: Final = "`deploy: { update_config: { order: stop-first } }`"
@@ -120,12 +119,11 @@ def find_doubled_workers(release: ReleaseSpec, facts: ClusterFacts) -> list[str]
 
 
 def _read_project(release: ReleaseSpec, facts: ClusterFacts) -> _Project | None:
-    release = ReleaseSpec.read(release)  # released callers pass a document
     section = release.project
-    version = read_versions({"v0": release.document}).usable.get("v0")
-    if section is None or version is None or not isinstance(version.role, dict) or version.setup_services is not None:
+    version = release.runnable
+    if section is None or version is None or version.role is None or version.setup_services is not None:
         return None
-    mounts = read_mounts(release.document)
+    mounts = release.service_mounts
     databases = {**_expected_databases(mounts), **facts.databases}
     try:
         role = forecast_role(section.name, version, facts.pins, databases)

@@ -28,7 +28,7 @@ from manor.config.dialect import VERWALTER
 from manor.config.loader import load_file
 from manor.config.units import Duration, Range
 from manor.model.schedule import Outcome, count_of, entries, hash_of, parse_result
-from manor.model.versions import read_versions
+from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Run, SchedulerFailed
 
@@ -281,7 +281,7 @@ class ClusterSimulation:
         lacks = self.images.get(machine.host, set())
         found: dict[str, Any] = {}
         for role, versions in self.runtime.items():
-            names = {image for version in read_versions(versions).usable.values() for image in version.images}
+            names = {image for version in read_releases(versions).usable.values() for image in version.images}
             found[role] = {"images": {name: None for name in sorted(names) if name not in lacks}, "incoming": {}}
         return found
 

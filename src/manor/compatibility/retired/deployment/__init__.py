@@ -15,6 +15,7 @@ from manor.client.snapshot import ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S
 from manor.client.wait import Waiting, now
 from manor.compatibility.retired.deployment.assembly import FORMAT_KEY, built_daemons
+from manor.compatibility.retired.release_readers import Version
 from manor.delivery.progress import Display
 from manor.deployment.change import apply_changes
 from manor.deployment.execute.scaling import send_counts
@@ -33,7 +34,6 @@ from manor.deployment.state import ProjectState
 from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
 from manor.model.release import ReleaseSpec
-from manor.model.versions import Version
 from manor.provision.clusters import Cluster
 from manor.provision.joining import wait_until
 from manor.volumes.mounts import name_volumes

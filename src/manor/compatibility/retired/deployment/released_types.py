@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from manor.compatibility.retired import release_readers
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.documents import convert_leniently
@@ -50,7 +51,8 @@ class Release:
     read_config = BuiltRelease.read_config
     built = BuiltRelease.built
     times_of = BuiltRelease.times_of
-    contents = BuiltRelease.contents
+    require_runnable = BuiltRelease.require_runnable
+    contents = release_readers.contents
     with_daemons = BuiltRelease.with_daemons
 
     @classmethod

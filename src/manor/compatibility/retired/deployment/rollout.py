@@ -24,8 +24,8 @@ from manor.deployment.routes import describe_routes, routes_of
 from manor.deployment.session import Session
 from manor.http.client import Client, ClientError, NoAnswer
 from manor.model.ingress.routes import Route
+from manor.model.release import UpdateWatch
 from manor.model.responses import CertificateInfo, CurrentSchedule, Kind, Problem, RoleInfo
-from manor.model.versions import UpdateWatch
 from manor.provision.clusters import Cluster
 
 

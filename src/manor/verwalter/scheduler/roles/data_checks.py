@@ -11,7 +11,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.delivery.project_section import read_project_section
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
 from manor.model.role_state import DataCheck, LeftData, Update
 from manor.model.rules.role import RoleRound
@@ -108,7 +107,7 @@ def _begin(role: RoleRound, update: Update) -> None:
     kept = {state.previous, *state.earlier[-role.declaration.keep_versions :]}
     state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
     release = role.versions.usable.get(state.slots[update.target].version)
-    is_compose = release is not None and read_project_section(release.project) is not None
+    is_compose = release is not None and release.project is not None
     has_started = bool(update.goals or update.step or update.run)
     if not is_compose or not _volume_hosts(role) or has_started or update.rollback:
         _add_findings(role, doubt="the data was not observed during an update")

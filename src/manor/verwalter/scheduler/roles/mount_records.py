@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from manor.delivery.project_section import read_project_section
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of
 from manor.volumes.pin import VolumePin
@@ -14,10 +13,9 @@ from manor.volumes.pin import VolumePin
 
 def record_mounts(role: RoleRound, pins: dict[str, VolumePin]) -> None:
     release = role.versions.usable.get(role.state.version or "")
-    if release is None or release.project is None:
+    if release is None:
         return
-    section = read_project_section(release.project)
-    for record in section.mounts if section else ():
+    for record in release.mounts:
         key = f"{role.sandbox}/{record.volume}"
         if key in pins and pins[key].mount != record:
             pins[key] = replace(pins[key], mount=record)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.delivery.project_section import PROJECT_KEY, read_project_section
+from manor.delivery.project_section import PROJECT_KEY
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
 from manor.model.network.expected_ports import ExpectedPorts
@@ -74,7 +74,7 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     part.setdefault("rollback_to", rollback_target(role))
     part = {key: value for key, value in _details(role, placed).items() if value} | part  # `vars` may use these names
     release = versions.usable.get(state.version)
-    if release is not None and (project := read_project_section(release.project)):
+    if release is not None and (project := release.project):
         part["info"][PROJECT_KEY] = msgspec.to_builtins(project)
     if state.update is None and state.rejected_setups:
         part["info"]["error"] = RoleError.DECLARATION_ROLLED_BACK.value

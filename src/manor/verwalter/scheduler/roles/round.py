@@ -32,7 +32,7 @@ from manor.model.rules.releases import declaring_versions, preload_role_readers,
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import describe_probation
 from manor.model.schedule import found_at
-from manor.model.versions import read_versions
+from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, Sources
 from manor.verwalter.scheduler.roles import (
@@ -242,7 +242,7 @@ class _Round:
         from_release, declaration = name not in self.declaration.roles, self.declaration.roles.get(name, Role())
         if from_release and not self.document.get("roles_from_releases"):
             raise ManorError("a release declares it, but `roles-from-releases` is off in the leader's verwalter.yaml")
-        versions = read_versions(self.runtime.get(declaration.runtime or name))
+        versions = read_releases(self.runtime.get(declaration.runtime or name))
         if from_release:
             versions = declaring_versions(versions)
         state = self._merged_state(name)

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from manor.model.release import MAX_WAIT_S
 from manor.model.role_state import Update
 from manor.model.rules.pacing import stops_first, writable_volumes
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Safety
 from manor.model.rules.starts import final_failure, initializing_daemon, overdue_daemon, reported_instances
-from manor.model.versions import MAX_WAIT_S
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
 
 # Besides the old release's start: the two stops, of which one may last its whole grace period, and the observation.

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from manor.delivery.releases import MOUNTS_KEY
-from manor.model.role_state import Update
+from msgspec.structs import replace
+
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.role_state import Setup, Update
 from manor.model.rules.role import RoleRound
-from manor.model.versions import Version, version_key
+from manor.model.versions import version_key
 from manor.verwalter.scheduler.roles import slots
 from manor.volumes.hazards import HazardKind, VolumeHazard, find_hazards
+from manor.volumes.mounts import ServiceMounts
 
 _SERVED_AFTER_MS: Final = 3_000  # without a health check, even an instance that crashes at its start is briefly ready
 
@@ -22,8 +25,8 @@ def is_earlier(role: RoleRound, version: str) -> bool:
 
 def hazards_of_change(role: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going from the current version to another."""
-    current = _metadata(role, role.state.version)
-    wanted = _metadata(role, version)
+    current = _mounts(role, role.state.version)
+    wanted = _mounts(role, version)
     hazards = find_hazards(
         role.sandbox or "", current, wanted, existing_volumes(role), is_rollback=is_earlier(role, version)
     )
@@ -49,8 +52,8 @@ def hazards_of_revert(role: RoleRound) -> list[VolumeHazard]:
         is_added = hazard.kind is HazardKind.UNMOUNTED and hazard.service not in source.daemons
         return not is_added
 
-    current = _metadata(role, target.version)
-    wanted = _metadata(role, source.version)
+    current = _mounts(role, target.version)
+    wanted = _mounts(role, source.version)
     hazards = find_hazards(role.sandbox or "", current, wanted, existing_volumes(role), is_rollback=True)
     return list(filter(has_new_data, hazards))
 
@@ -80,8 +83,8 @@ def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
     target = role.state.slots[update.target].version
     if version == target:  # it only completes the update
         return []
-    served = _metadata(role, target)
-    wanted = _metadata(role, version)
+    served = _mounts(role, target)
+    wanted = _mounts(role, version)
     after = find_hazards(
         role.sandbox or "", served, wanted, existing_volumes(role), is_rollback=is_earlier(role, version)
     )
@@ -100,18 +103,22 @@ def record_served(role: RoleRound, update: Update) -> None:
             update.served = [*update.served, daemon]
 
 
-def _metadata(role: RoleRound, version: str) -> dict[str, Any]:
-    """Return the part of a release that concerns volumes, including those that only the role declares."""
+def _mounts(role: RoleRound, version: str) -> Mapping[str, ServiceMounts]:
+    """Return the volumes of a version's services, including those that only the role declares."""
     slot = role.new_slot(version)
-    release = role.versions.usable.get(version) or Version()
-    processes = release.commands | release.daemons
-    services = {}
-    for name, setup in (slot.commands | slot.daemons).items():
-        services[name] = {"named_volumes": setup.volumes, "shipped_volumes": setup.shipped_volumes}
-        if name in processes:
-            services[name][MOUNTS_KEY] = processes[name].volume_mounts
-    commands = {name: services.pop(name) for name in slot.commands.keys() - slot.daemons.keys()}
-    return {"daemons": services, "commands": commands, "role": slot.declaration}
+    release = role.versions.usable.get(version, ReleaseSpec())
+
+    def records(setups: Mapping[str, Setup], released: Mapping[str, ServiceRecord]) -> dict[str, ServiceRecord]:
+        return {
+            name: replace(
+                released.get(name, ServiceRecord()), named_volumes=setup.volumes, shipped_volumes=setup.shipped_volumes
+            )
+            for name, setup in setups.items()
+        }
+
+    daemons = records(slot.daemons, release.daemons)
+    commands = records(slot.commands, release.commands)
+    return ReleaseSpec(daemons=daemons, commands=commands, role=slot.declaration).service_mounts
 
 
 def existing_volumes(role: RoleRound) -> set[str]:
