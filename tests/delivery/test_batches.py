@@ -6,6 +6,7 @@ import random
 import shutil
 from unittest.mock import MagicMock
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,7 +17,7 @@ from manor.delivery.errors import BadUsage, ImageMalformed, NotBegun
 from manor.delivery.manifest import Manifest, build, parse
 from manor.delivery.names import is_relative_path
 from manor.delivery.receiver import BadObjects
-from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
+from manor.delivery.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
 from tests.delivery.test_receiver import Node, image
 from tests.waiting import wait_until
 
@@ -29,7 +30,10 @@ class Upload:
 
     def begin(self):
         """Return the batches that the node needs."""
-        self.ranges = wanted_ranges(self.manifest, self.node.receiver.begin("site", self.name, self.manifest.text))
+        self.ranges = wanted_ranges(
+            self.manifest,
+            msgspec.convert(self.node.receiver.begin("site", self.name, self.manifest.text), BegunDelivery),
+        )
         opener = object_opener(self.root, self.manifest, None)
         return [read_batch(batch, opener) for batch in iter(BatchQueue(self.ranges).take, [])]
 

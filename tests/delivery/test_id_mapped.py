@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from manor.client.push import send
@@ -15,7 +16,7 @@ from manor.delivery.manifest import build, hash_file
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.rsync import RsyncTransport
 from manor.delivery.source import find_source
-from manor.delivery.upload import object_opener
+from manor.delivery.upload import BegunDelivery, object_opener
 
 pytestmark = pytest.mark.system
 
@@ -107,7 +108,7 @@ def deliver(root: Path, shell: Path, node: Path) -> None:
         manifest, set_id = inside.read(source.root)
         open_object = object_opener(source.root, manifest, inside)  # as for an upload through the API
         assert all(hash_file(open_object(name)) == entry.hash for name, entry in manifest.objects.items())
-        begun = receiver.begin("site", "deploy", manifest.text)
+        begun = msgspec.convert(receiver.begin("site", "deploy", manifest.text), BegunDelivery)
         send(source, manifest, begun, "10.0.0.9", RsyncTransport(rsh=str(shell)), inside, lambda _percent: None)
         receiver.commit("site", "deploy", manifest.id)
     print(set_id)

@@ -5,6 +5,7 @@ import os
 import random
 import shutil
 
+import msgspec
 import pytest
 
 from manor.delivery.batches import read_batch
@@ -12,7 +13,7 @@ from manor.delivery.layers import locate
 from manor.delivery.manifest import build
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.source import find_source, shared_layers
-from manor.delivery.upload import object_opener, wanted_ranges
+from manor.delivery.upload import BegunDelivery, object_opener, wanted_ranges
 from manor.kernel.rooted_paths import read_inside
 from manor.verwalter.render.node_report import images_of
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
@@ -74,7 +75,9 @@ def deliver(node, folder, container):
     for name, root in (shared_layers(folder.image(container)) | {container: folder.image(container)}).items():
         source = find_source(root)
         manifest, _ = build(root, uid_map=source.uid_map, gid_map=source.gid_map)
-        if ranges := wanted_ranges(manifest, receiver.begin("shop", name, manifest.text)):
+        if ranges := wanted_ranges(
+            manifest, msgspec.convert(receiver.begin("shop", name, manifest.text), BegunDelivery)
+        ):
             receiver.write("shop", name, manifest.id, read_batch(ranges, object_opener(root, manifest, None)))
         receiver.commit("shop", name, manifest.id)
     return node.images / "shop" / container

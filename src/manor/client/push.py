@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
+import msgspec
 from msgspec.structs import replace
 
 from manor.client.spread import Spread, report_down
@@ -38,7 +39,7 @@ from manor.delivery.releases import encode_release, read_release
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
 from manor.delivery.times import format_times
-from manor.delivery.upload import object_opener, upload_objects, wanted_ranges
+from manor.delivery.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
 from manor.http.client import Client, ClientError, NoConnection, Refused
 
 TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
@@ -241,15 +242,15 @@ class _Push:
         while True:
             self.display.node(host, "waiting")
             body = {**what, "manifest": self.manifest.text.decode("ascii")}
-            begun = self._request(agent, "POST", f"/v1/delivery/begin{query}", body)
-            if begun["state"] == "have":
+            begun = msgspec.convert(self._request(agent, "POST", f"/v1/delivery/begin{query}", body), BegunDelivery)
+            if begun.state == "have":
                 break
             ranges = wanted_ranges(self.manifest, begun)
             if (left := count_bytes(ranges)) < least_left:
                 failures, least_left = 0, left
             try:
                 on_percent = partial(self.display.node, host, "sending")
-                if ranges and not (begun.get("batches") and self._send_batches(agent, query, ranges, on_percent)):
+                if ranges and not (begun.batches and self._send_batches(agent, query, ranges, on_percent)):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
                 self._request(agent, "POST", f"/v1/delivery/commit{query}", what | self._commit_fields())
@@ -351,7 +352,7 @@ def _needs_rsync(agent: Client, way: rsync.RsyncTransport) -> bool:
 def send(
     source: Source,
     manifest: Manifest,
-    begun: Mapping[str, Any],
+    begun: BegunDelivery,
     address: str,
     way: rsync.RsyncTransport,
     inside: IdMapped | None,
@@ -359,12 +360,12 @@ def send(
 ) -> None:
     """Upload the missing objects: small ones in packs, others as symlinks that rsync follows. Raises RsyncFailed."""
     with scratch_directory() as directory:
-        wanted = [manifest.objects[name] for name in begun["objects"]]
-        packed = write_packs(source.root, wanted, directory) if begun.get("packs") else set()
-        for name in set(begun["objects"]) - packed:
+        wanted = [manifest.objects[name] for name in begun.objects]
+        packed = write_packs(source.root, wanted, directory) if begun.packs else set()
+        for name in set(begun.objects) - packed:
             path = os.path.join(os.fsencode(source.root), manifest.objects[name].path)
             os.symlink(path, os.path.join(os.fsencode(directory), name.encode()))
-        words, fds = way.command(directory, address, begun["staging"], begun["user"]), ()
+        words, fds = way.command(directory, address, begun.staging, begun.user), ()
         if inside is not None:
             words = inside.command(way.by_shell(words, inside.remote_shell))
             fds = (inside.namespace,)  # type: ignore[assignment]

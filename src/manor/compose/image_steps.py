@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Self
 
-from manor.compose.parser.model import Data
 from manor.compose.yaml_output import Tagged
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
@@ -22,22 +21,42 @@ class Source(NamedTuple):
     architecture: str | None
 
 
-def parse_dockerfile(options: Data, root: Path, builder_architecture: str | None = None) -> ParsedDockerfile | None:
-    """Return a step's Dockerfile as vagga reads it, or None if it is missing, which the build reports."""
-    try:
-        text = options.get("text") or decode_text(read_at_most(root / options["path"], MIB))
-    except (KeyError, OSError, ManorError):
-        return None
-    contexts = (options.get(kind, ()) for kind in ("contexts", "image-contexts", BUILT_CONTEXTS))
-    setting = BuildSetting(options.get("architecture") or builder_architecture, builder_architecture, *contexts)
-    return read_dockerfile(text, "Dockerfile", options.get("target"), options.get("args", {}), setting)
+class DockerfileStep(NamedTuple):
+    """The options of a `!Dockerfile` that say what it is built from. Paths are relative to the project."""
 
+    path: str | None = None
+    text: str | None = None
+    context: str = "."
+    target: str | None = None
+    args: Mapping[str, str] = {}
+    architecture: str | None = None
+    contexts: Mapping[str, str] = {}
+    image_contexts: Mapping[str, str] = {}
+    built_contexts: Mapping[str, Tagged] = {}
 
-def dockerfiles_of(options: Data) -> Iterator[Data]:
-    """Yield the options of a `!Dockerfile`, and of all those that it builds first."""
-    yield options
-    for step in options.get(BUILT_CONTEXTS, {}).values():
-        yield from dockerfiles_of({"architecture": options.get("architecture"), **step.value})
+    @classmethod
+    def of(cls, step: Tagged, architecture: str | None = None) -> Self:
+        """Read a generated step. One that is built for another step inherits its `architecture`."""
+        options = {"architecture": architecture, **{key.replace("-", "_"): value for key, value in step.value.items()}}
+        return cls._make(options.get(name, default) for name, default in cls._field_defaults.items())
+
+    def parse(self, root: Path, builder_architecture: str | None = None) -> ParsedDockerfile | None:
+        """Return the Dockerfile as vagga reads it, or None if it is missing, which the build reports."""
+        if not self.text and not self.path:
+            return None
+        try:
+            text = self.text or decode_text(read_at_most(root / str(self.path), MIB))
+        except (OSError, ManorError):
+            return None
+        contexts = (self.contexts, self.image_contexts, self.built_contexts)
+        setting = BuildSetting(self.architecture or builder_architecture, builder_architecture, *contexts)
+        return read_dockerfile(text, "Dockerfile", self.target, self.args, setting)
+
+    def with_dependencies(self) -> Iterator[DockerfileStep]:
+        """Yield this step, and all those that it builds first."""
+        yield self
+        for step in self.built_contexts.values():
+            yield from self.of(step, self.architecture).with_dependencies()
 
 
 def image_sources(step: Tagged, root: Path, builder_architecture: str | None = None) -> list[Source]:
@@ -46,10 +65,10 @@ def image_sources(step: Tagged, root: Path, builder_architecture: str | None = N
     if step.tag == "Image":
         return [Source(step.value["reference"], architecture)]
     sources = []
-    for options in dockerfiles_of(step.value):
-        parsed = parse_dockerfile(options, root, builder_architecture)
+    for dockerfile in DockerfileStep.of(step).with_dependencies():
+        parsed = dockerfile.parse(root, builder_architecture)
         for image in parsed.images if parsed else ():
-            if image.name not in options.get(BUILT_CONTEXTS, {}):
-                name = options.get("image-contexts", {}).get(image.name, image.name)
+            if image.name not in dockerfile.built_contexts:
+                name = dockerfile.image_contexts.get(image.name, image.name)
                 sources.append(Source(image_reference(name), image.architecture or architecture))
     return list(dict.fromkeys(sources))

@@ -7,10 +7,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 from manor.compose.build_access import access_options
-from manor.compose.image_steps import BUILT_CONTEXTS, parse_dockerfile
+from manor.compose.image_steps import BUILT_CONTEXTS, DockerfileStep
 from manor.compose.parser.model import Data, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.pull_policy import refresh_period
@@ -119,7 +117,8 @@ class _Builds:
                 problem = f"`{source.removeprefix(SERVICE_PREFIX)}` is not an active service with `build`"
                 service.error(("build", "additional_contexts", name), f"{problem}; correct it, or pass `--profile`")
         built = [name for name, source in build.additional_contexts.items() if source.startswith(SERVICE_PREFIX)]
-        parsed = parse_dockerfile(options | _import_options(service) | {BUILT_CONTEXTS: built}, self._root)
+        step = Tagged("Dockerfile", options | _import_options(service) | {BUILT_CONTEXTS: dict.fromkeys(built)})
+        parsed = DockerfileStep.of(step).parse(self._root)
         bases = {}
         for image in parsed.images if parsed else ():
             name = short_name(image.name)
@@ -169,11 +168,6 @@ def _import_options(service: Service) -> Data:
     `manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config.
     """
     return {"architecture": service.target.architecture, "lithos-config": False}
-
-
-def copies_dotenv(build: Build | Data) -> bool:
-    """Return whether the build would put .env into the image."""
-    return copies_file(build if isinstance(build, Build) else msgspec.convert(dict(build), Build), ".env")
 
 
 def copies_file(build: Build, name: str) -> bool:

@@ -101,11 +101,6 @@ class Mounts:
             self._add(target, self._file(key, use, declared))
 
     @property
-    def has_named_volume(self) -> bool:
-        options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")
-        return any("name" in option and "ship" not in option for option in options)
-
-    @property
     def needs_stable_hostname(self) -> bool:
         """Whether its one instance may keep data in a shipped directory, which lithos does not count as state."""
         options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")

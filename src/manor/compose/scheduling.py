@@ -189,10 +189,10 @@ def _instances(service: Service) -> Any:
     return {"autoscale": rules}
 
 
-def declare_placement(service: Service) -> Data:
-    placement = service.spec.deploy.placement
+def placement_rules(service: Service) -> list[str]:
+    """Translate a service's constraints into the rules of `placement.require`."""
     require = []
-    for index, constraint in enumerate(placement.constraints):
+    for index, constraint in enumerate(service.spec.deploy.placement.constraints):
         path = ("deploy", "placement", "constraints", index)
         if match := re.fullmatch(r"node\.(?:hostname|labels\.([^\s=!~]+))\s*([=!])=\s*(.+)", constraint.strip()):
             require.append(f"{match[2].strip('=')}{match[1] or 'host'}={match[3]}")
@@ -200,6 +200,12 @@ def declare_placement(service: Service) -> Data:
             service.warn(path, "this constraint is ignored, because all nodes are alike; use `node.labels.NAME`")
         else:
             service.error(path, "unsupported constraint; write `node.labels.NAME == VALUE` or `node.hostname == NAME`")
+    return require
+
+
+def declare_placement(service: Service) -> Data:
+    placement = service.spec.deploy.placement
+    require = placement_rules(service)
     spread = [
         preference.spread.removeprefix("node.labels.") for preference in placement.preferences if preference.spread
     ]

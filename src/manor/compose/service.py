@@ -101,12 +101,3 @@ class Service(msgspec.Struct, frozen=True, dict=True):
         if allowed is not None and not allowed.covers(needed):
             remedy = f"have an administrator run `{allowed.missing(needed).command(self.project.name)}`"
             self.error(path, f"the project's sandbox does not allow {what}; {alternative}, or {remedy}")
-
-    def require_sandbox(self, path: KeyPath, what: str, line: str, alternative: str = "remove it") -> None:
-        """Refuse something that the default sandbox does not allow. Superseded by `require_allowance`."""
-        if not self.target.own_sandbox:
-            self.error(
-                path,
-                f"{what} is not allowed in the default sandbox; {alternative}, or have an administrator copy "
-                f"/etc/lithos/default-sandbox.yaml to sandboxes/{self.project.name}.yaml and add `{line}`",
-            )

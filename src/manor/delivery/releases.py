@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -38,6 +38,16 @@ def check_metadata(text: bytes, file: str) -> dict[str, Any]:
 def encode_release(document: Mapping[str, Any]) -> bytes:
     """YAML that a node reads back unchanged."""
     return yaml.dump(document, Dumper=_ReleaseDumper, sort_keys=True, allow_unicode=True).encode()
+
+
+def equivalent_encodings(document: Mapping[str, Any]) -> Iterator[bytes]:
+    """Yield a release's file, and then those without the parts that only an older node counts as its content."""
+    yield encode_release(document)
+    for strip in (without_mounts, without_project_section):
+        older = strip(document)
+        if older != document:
+            yield encode_release(older)
+        document = older
 
 
 class _ReleaseDumper(yaml.SafeDumper):

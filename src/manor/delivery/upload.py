@@ -6,10 +6,11 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+
+import msgspec
 
 from manor.delivery.batches import (
     BATCH_BYTES_MAX,
@@ -26,9 +27,21 @@ from manor.delivery.manifest import Manifest
 from manor.http.client import Client, Refused
 
 
-def wanted_ranges(manifest: Manifest, begun: Mapping[str, Any]) -> list[Range]:
+class BegunDelivery(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's response to `begin`. An older node accepts neither packs nor batches."""
+
+    state: str = "wanted"  # or "have"
+    objects: list[str] = []
+    offsets: dict[str, int] = {}  # of the objects that have partly arrived
+    staging: str = ""  # where rsync puts them, as `user`
+    user: str = ""
+    packs: bool = False
+    batches: bool = False
+
+
+def wanted_ranges(manifest: Manifest, begun: BegunDelivery) -> list[Range]:
     """What a response to `begin` asks for, in the order of the tree, which suits both disks."""
-    offsets = dict.fromkeys(begun["objects"], 0) | begun.get("offsets", {})
+    offsets = dict.fromkeys(begun.objects, 0) | begun.offsets
     objects = manifest.objects
     return [(name, offsets[name], objects[name].size - offsets[name]) for name in objects if name in offsets]
 

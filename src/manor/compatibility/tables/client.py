@@ -28,4 +28,7 @@ CHANGES = Changes(
         "client.conditions.rollout_status:Progress",
         "client.conditions.target_ports:ClosedTarget",
     ],
+    forms={
+        "client.push:send": {"begun": "compatibility.retired.begun_delivery:as_struct"},
+    },
 )

@@ -7,6 +7,9 @@ CHANGES = Changes(
         "compose.compiler:EMPTY_MOUNTS_KEY": "compatibility.retired.compiler:EMPTY_MOUNTS_KEY",
         "compose.compiler:NativeProject": "compatibility.retired.compiler:NativeProject",
         "compose.compiler:compile_project": "compatibility.retired.compiler:compile_project",
+        "compose.image_steps:dockerfiles_of": "compatibility.retired.compiler:dockerfiles_of",
+        "compose.image_steps:parse_dockerfile": "compatibility.retired.compiler:parse_dockerfile",
+        "compose.images:copies_dotenv": "compatibility.retired.compiler:copies_dotenv",
         "compose.mounts:CONTENT_DIRECTORY": "compose.binds:CONTENT_DIRECTORY",
         "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
         "compose.orphans:SETUP_KEY": "compatibility.retired.compiler:SETUP_KEY",
@@ -35,5 +38,9 @@ CHANGES = Changes(
             "release": "model.release:ReleaseSpec.read",
             "current": "model.release:ReleaseSpec.read",
         },
+    },
+    members={
+        "compose.mounts:Mounts.has_named_volume": "compatibility.retired.compiler:has_named_volume",
+        "compose.service:Service.require_sandbox": "compatibility.retired.compiler:require_sandbox",
     },
 )

@@ -27,4 +27,7 @@ CHANGES = Changes(
         "delivery.rsync:RsyncTransport",
         "delivery.source:Source",
     ],
+    forms={
+        "delivery.upload:wanted_ranges": {"begun": "compatibility.retired.begun_delivery:as_struct"},
+    },
 )

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from manor.compose.mounts import volume_name
 from manor.compose.parser.model import Diagnostics, Project
-from manor.compose.scheduling import declare_placement
+from manor.compose.scheduling import placement_rules
 from manor.compose.service import Service
 from manor.deployment.release import DeployFailed
 from manor.model.declaration import holds
@@ -82,7 +82,7 @@ def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterato
     labels = {host: machine_labels(node.report.machine) for host, node in nodes.items() if node.report}
     for name in project.spec.services:
         # The compiler reports bad constraints.
-        if rules := declare_placement(Service(name, project, Diagnostics())).get("require"):
+        if rules := placement_rules(Service(name, project, Diagnostics())):
             hosts = [host for host in by_node if all(holds(rule, host, labels[host]) for rule in rules)]
             allowed = {by_node[host] for host in hosts}
             if len(allowed) == 1:

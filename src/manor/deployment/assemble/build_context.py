@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-from manor.compose.image_steps import dockerfiles_of, image_sources, parse_dockerfile
+from manor.compose.image_steps import DockerfileStep, image_sources
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
 from manor.config.files import decode_text
@@ -72,8 +72,8 @@ class BuildContext:
             for source in image_sources(step, root, architecture) if step.tag in ("Image", "Dockerfile") else ():
                 self._add_image(source.reference)
             if step.tag == "Dockerfile":
-                for options in dockerfiles_of(step.value):
-                    self._add_dockerfile(options, parse_dockerfile(options, root, architecture))
+                for dockerfile in DockerfileStep.of(step).with_dependencies():
+                    self._add_dockerfile(dockerfile, dockerfile.parse(root, architecture))
             elif step.tag == "Copy":
                 rules = parse_rules(tuple(step.value.get("rules", ())), with_defaults=False)
                 self._add_tree(below_work(step.value["source"]) or ".", rules)
@@ -107,13 +107,13 @@ class BuildContext:
         else:
             self.registries.add(registry_of(reference))
 
-    def _add_dockerfile(self, options: Data, parsed: ParsedDockerfile | None) -> None:
-        context = options.get("context", ".")
-        file = options.get("path") or f"{context}/Dockerfile"
+    def _add_dockerfile(self, step: DockerfileStep, parsed: ParsedDockerfile | None) -> None:
+        context = step.context
+        file = step.path or f"{context}/Dockerfile"
         self._add(file)
-        sample = (self._root / (context if options.get("text") else file)).stat().st_mode
+        sample = (self._root / (context if step.text else file)).stat().st_mode
         self._add_context(context, sample, f"{file}.dockerignore", parsed=parsed)
-        for named_context in options.get("contexts", {}).values():
+        for named_context in step.contexts.values():
             self._add_context(named_context, sample)
 
     def _add_context(self, top: str, sample: int, *ignore_files: str, parsed: ParsedDockerfile | None = None) -> None:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from manor.compose.image_steps import BUILT_CONTEXTS, parse_dockerfile
+from manor.compose.image_steps import DockerfileStep
 from manor.compose.parser.model import Data
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
@@ -62,25 +62,24 @@ def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
     step = containers[name]["setup"][0]
     if step.tag == "Container":
         return _recipe(containers, step.value, root)
-    options = step.value
-    architecture = step.value.get("architecture")
     if step.tag == "Image":
-        return _Recipe(options["reference"], architecture)
-    return _dockerfile_recipe(options, architecture, root)
+        return _Recipe(step.value["reference"], step.value.get("architecture"))
+    return _dockerfile_recipe(DockerfileStep.of(step), root)
 
 
-def _dockerfile_recipe(options: Data, architecture: str | None, root: Path) -> _Recipe:
-    parsed = parse_dockerfile({**options, "architecture": architecture}, root)
+def _dockerfile_recipe(step: DockerfileStep, root: Path) -> _Recipe:
+    parsed = step.parse(root)
     if parsed is None:
         return _Recipe()
     base, added = parsed.volumes()
     if base is None:
         return _Recipe(added=frozenset(added))
-    if built := options.get(BUILT_CONTEXTS, {}).get(base.name):
-        below = _dockerfile_recipe(built.value, base.architecture or architecture, root)
+    architecture = base.architecture or step.architecture
+    if built := step.built_contexts.get(base.name):
+        below = _dockerfile_recipe(DockerfileStep.of(built, architecture), root)
         return below._replace(added=below.added | added)
-    name = options.get("image-contexts", {}).get(base.name, base.name)
-    return _Recipe(image_reference(name), base.architecture or architecture, frozenset(added))
+    name = step.image_contexts.get(base.name, base.name)
+    return _Recipe(image_reference(name), architecture, frozenset(added))
 
 
 def _cache_key(recipe: _Recipe, root: Path) -> str:

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
 from manor.client.wait import retry
-from manor.delivery.project_section import without_project_section
-from manor.delivery.releases import encode_release, without_mounts
+from manor.delivery.releases import equivalent_encodings
 from manor.deployment.missing_images import undelivered_images
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
@@ -23,17 +19,12 @@ def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
     if not current:
         return True
     path = f"/v1/delivery/runtime/{release.name}/{current}?compare=1"
-    forms: list[Mapping[str, Any]] = [release.metadata]
-    for strip in (without_mounts, without_project_section):  # an older node counts these parts as a change
-        older_form = strip(forms[-1])
-        if older_form != forms[-1]:
-            forms.append(older_form)
-    return not any(_is_stored(agent, path, form) for form in forms)
+    return not any(_is_stored(agent, path, text) for text in equivalent_encodings(release.metadata))
 
 
-def _is_stored(agent: Client, path: str, metadata: Mapping[str, Any]) -> bool:
+def _is_stored(agent: Client, path: str, text: bytes) -> bool:
     try:
-        retry(lambda: agent.send("PUT", path, encode_release(metadata)))
+        retry(lambda: agent.send("PUT", path, text))
     except Refused as error:
         if error.status == 409:
             return False

@@ -19,7 +19,7 @@ from manor.delivery.batches import BatchQueue
 from manor.delivery.manifest import parse
 from manor.delivery.names import ROLE
 from manor.delivery.times import format_times
-from manor.delivery.upload import wanted_ranges
+from manor.delivery.upload import BegunDelivery, wanted_ranges
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -144,8 +144,8 @@ class BuildApi:
         """
         receiver, text = self._store.receiver, await session.export(protocol.Export(name))
         manifest = await in_delivery_thread(parse, text)
-        begun = await in_delivery_thread(receiver.begin, sandbox, name, text)
-        if begun["state"] != "have":
+        begun = msgspec.convert(await in_delivery_thread(receiver.begin, sandbox, name, text), BegunDelivery)
+        if begun.state != "have":
             image, batches = (sandbox, name, manifest.id), BatchQueue(wanted_ranges(manifest, begun))
             while batch := batches.take():
                 await in_delivery_thread(receiver.write, *image, await session.export(protocol.Export(name, batch)))

@@ -1,0 +1,50 @@
+"""Released programs compile, edit and read a release as a document."""
+
+import pytest
+
+from manor.compose import compiler, orphans
+from manor.compose.parser.model import Diagnostics
+from manor.compose.service import Target
+from manor.deployment.assemble import start_times
+from manor.model import versions
+from manor.model.rules.forecast import forecast_role
+from manor.model.rules.pacing import writable_volumes
+from manor.volumes import hazards, mounts
+from tests.compose.test_compiler import Compiled
+from tests.compose.unbuilt_release import release_with
+from tests.volumes.test_hazards import release
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+def test_a_compiled_release_is_edited_in_place(tmp_path):
+    project = Compiled(tmp_path, "services: {web: {image: x}}").project
+    native = compiler.compile_project(project, Target(), Diagnostics())
+    assert list(native.release) == ["daemons", "commands", "role"]
+    assert native.release["daemons"] == {"web": {"config": "/config/service.yaml", "patient": True, "named_ports": []}}
+    current = release(db="a:/d")
+    orphans.keep_orphans(native.release, current, orphans.find_orphans(native.release, current))
+    assert "image: db" in native.files("live")["release.yaml"]
+
+
+def test_the_rules_take_the_schedulers_former_structs():
+    version = versions.read_versions({"v1": release(db="a:/d b:/e:ro") | {"role": {}}}).usable["v1"]
+    db = version.daemons["db"]
+    assert (db.config, db.named_volumes, db.volume_mounts["/d"]) == ("/config/db.yaml", ("a", "b"), {"volume": "a"})
+    assert mounts.read_only_volumes(db.volume_mounts) == {"b"}
+    assert writable_volumes(forecast_role("shop", version, {}, {}), "db") == ["a"]
+
+
+def test_mounts_are_read_from_documents():
+    pinned = release(db="a:/d")
+    everywhere = pinned | {"role": {"daemons": {"db": {"instances": {"per-node": "1"}}}}}
+    assert mounts.read_mounts(pinned)["db"].paths_of("a") == ["/d"]
+    assert mounts.per_node_volumes(everywhere) == {"a"}
+    assert [hazard.kind for hazard in hazards.find_hazards("shop", pinned, everywhere, {"a"})] == ["different"]
+
+
+def test_a_single_pass_returns_a_changed_copy(tmp_path):
+    (tmp_path / "web.yaml").write_text("executable: /app")
+    built = release_with({"daemons": {"web": {"image": "i", "config": "/web.yaml", "patient": True}}}, tmp_path)
+    assert start_times.limit_patience(built).contents().daemons["web"].patient is False
+    assert built.contents().daemons["web"].patient is True
