@@ -16,7 +16,7 @@ from tests.compose.test_compiler import Compiled
 
 
 def unbuilt_release(directory, text, version="v1"):
-    """Return the release of the project `shop`. Its images are named `SERVICE.VERSION`."""
+    """Return the release of the project `shop`. Its images are named `SERVICE.VERSION`, and share one base."""
     compiled = Compiled(directory, text, allowances=Allowances(host_network=True))
     native = compiled.native
     images = {}
@@ -28,7 +28,9 @@ def unbuilt_release(directory, text, version="v1"):
                 without_extends = config.partition("\n")[2]
                 (directory / images[name] / path[1:]).write_text(f"{without_extends}executable: /app\n")
     release = finished(compiled, ProjectRole(image=images["web"], images=images))
-    return release.with_spec(replace(release.spec, origin=Origin(deployer="me", deployed_at=1, holds_connections=True)))
+    pulled = {"reference": "docker://x", "architecture": "amd64"} | dict.fromkeys(("id", "digest"), f"sha256:{0:064}")
+    spec = release.spec.map_services(lambda _, record: replace(record, image_digests=[dict(pulled)]))
+    return release.with_spec(replace(spec, origin=Origin(deployer="me", deployed_at=1, holds_connections=True)))
 
 
 def release_with(document, image=".", image_name="i", *, name="shop", version=""):
