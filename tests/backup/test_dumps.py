@@ -12,7 +12,8 @@ import msgspec
 import pytest
 
 from manor.backup import data_checks, databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
-from manor.backup.inside import Ended, containers_using
+from manor.backup.inside import containers_using
+from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.backup.protocol import Request
 from manor.verwalter.backup_files import read_backup_status
@@ -122,10 +123,9 @@ def test_a_declared_command_is_the_backup_and_restore_reads_it(machine, node, mo
 
 def test_only_the_expected_errors_of_psql_pass():
     role = 'ERROR:  role "shop" already exists\nSTATEMENT:  CREATE ROLE shop;\n'
-    databases.require_loaded(databases.POSTGRES, Ended(0, role))
+    assert first_error(role.splitlines()) is None
     table = 'psql:<stdin>:9: ERROR:  type "x" does not exist\npsql:<stdin>:9: STATEMENT:  CREATE TABLE t (\n  n x);\n'
-    with pytest.raises(BackupFailed, match=r'at `CREATE TABLE t \(`: type "x" does not exist'):
-        databases.require_loaded(databases.POSTGRES, Ended(0, role + table))
+    assert 'at `CREATE TABLE t (`: type "x" does not exist' in first_error((role + table).splitlines())
 
 
 # As in the official images, a temporary server without a port runs an init script, and passes the health check.

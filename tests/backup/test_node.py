@@ -238,7 +238,7 @@ def test_a_database_that_changes_too_much_is_never_frozen(tmp_path, monkeypatch)
     monkeypatch.setattr(paused_copy, "SHORT_COPY_BYTES", 0)
     monkeypatch.setattr(paused_copy, "_paused", lambda _: pytest.fail("it was frozen"))
     with pytest.raises(BackupFailed, match="changes too much for a short pause; give the volume a dump `command`"):
-        methods.capture(target, tmp_path)
+        methods.capture_files(target, tmp_path)
 
 
 @pytest.mark.parametrize("name", ["ibdata1", "global/pg_control"])
@@ -247,7 +247,7 @@ def test_a_database_without_its_log_is_not_called_consistent(tmp_path, name):
     (target.path / "global").mkdir()
     (target.path / name).write_text("data")
     (target.path / "pg_wal").symlink_to("/wal")
-    assert methods.capture(target, tmp_path).method == "live"
+    assert methods.capture_files(target, tmp_path).method == "live"
 
 
 def test_a_database_that_shares_its_volume_is_not_copied_live_nor_dumped_alone(tmp_path, monkeypatch):
@@ -257,7 +257,7 @@ def test_a_database_that_shares_its_volume_is_not_copied_live_nor_dumped_alone(t
         (target.path / name).write_text("data")
     monkeypatch.setattr(redis, "find_server", lambda _: os.getpid())
     monkeypatch.setattr(redis, "save", lambda *_: None)
-    assert methods.capture(target, tmp_path).method == "paused"
+    assert methods.capture_files(target, tmp_path).method == "paused"
 
     monkeypatch.setattr(dumps.inside, "containers_using", lambda _: ["its container"])
     monkeypatch.setattr(databases, "processes", lambda *_: [1])

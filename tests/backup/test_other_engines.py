@@ -36,7 +36,7 @@ def volume(tmp_path, monkeypatch):
     ],
 )
 def test_its_files_are_not_read_live(tmp_path, volume, names, method):
-    capture = methods.capture(volume(names), tmp_path)
+    capture = methods.capture_files(volume(names), tmp_path)
     assert capture.method == method
     assert method == "live" or (capture.source / names.split()[0]).read_text() == "data"
 
@@ -44,11 +44,11 @@ def test_its_files_are_not_read_live(tmp_path, volume, names, method):
 def test_a_live_copy_is_the_last_resort_and_a_problem(tmp_path, volume, monkeypatch):
     target = volume(ETCD)
     monkeypatch.setattr(paused_copy, "FREE_BYTES_MIN", 1 << 60)
-    assert methods.capture(target, tmp_path).method == "live"  # nothing runs on it
+    assert methods.capture_files(target, tmp_path).method == "live"  # nothing runs on it
 
     monkeypatch.setattr(methods.redis, "find_server", lambda _: None)
     monkeypatch.setattr(methods, "containers_using", lambda _: ["its container"])
-    method = methods.capture(target, tmp_path).method
+    method = methods.capture_files(target, tmp_path).method
     assert method == "unsafe"
     assert methods.describe_unsafe(target).startswith("the files of etcd were copied while in use")
     backups = NodeBackups(volumes={KEY: VolumeBackupStatus(since=0, method=method)}, due={KEY: None})

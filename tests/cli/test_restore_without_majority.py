@@ -9,7 +9,17 @@ from manor.client.snapshot import NoLeader
 from tests.client.test_connection import agent_with
 
 OPTIONS = SimpleNamespace(
-    project_name=None, at=None, snapshot=None, from_cluster=None, node=None, scope="lost", stored=False
+    project_name=None,
+    at=None,
+    snapshot=None,
+    from_cluster=None,
+    node=None,
+    scope="lost",
+    stored=False,
+    before=None,
+    allow_empty=False,
+    dry_run=False,
+    yes=True,
 )
 
 

@@ -121,7 +121,9 @@ def restore(nodes, hand_over, patch):
     checked = SimpleNamespace(plan=plan, describe=list, require_space=list)
     restoration = SimpleNamespace(resume=lambda: None, plan=lambda: checked, run=hand_over)
     patch(backup_restore, "Restore", lambda **_: restoration)
-    options = dict.fromkeys(("project_name", "at", "snapshot", "from_cluster", "node", "stored"))
+    options = dict.fromkeys(
+        ("project_name", "at", "snapshot", "from_cluster", "node", "stored", "before", "allow_empty", "dry_run")
+    )
     backup_restore.restore(SimpleNamespace(transfer=nodes), "shop", Namespace(**options, scope="lost", yes=True))
 
 

@@ -9,9 +9,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.backup.inside import Ended
-from manor.backup.load_errors import first_error
-from manor.backup.model import BackupFailed
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
@@ -102,10 +99,3 @@ def dump_form(head: bytes) -> str:
         return "archive"
     header = head.partition(b"\nCOPY ")[0]
     return "cluster" if re.search(rb"(?m)^(-- PostgreSQL database cluster dump|CREATE DATABASE )", header) else "sql"
-
-
-def require_loaded(server: Server, ended: Ended) -> None:
-    """Raise BackupFailed unless the whole dump went in."""
-    ended.require_success(f"the client of {server.name}")
-    if (error := first_error(ended.errors.splitlines())) is not None:
-        raise BackupFailed("method", f"the client of {server.name} failed {error}")

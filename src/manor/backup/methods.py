@@ -45,11 +45,6 @@ def _spare_files(target: Target, work: Path) -> list[Capture]:
     return [replace(files, spare=True)] if files.stream is None else []
 
 
-def capture(target: Target, work: Path) -> Capture:
-    """Return the capture by the declared `command`, or else by manor's own method."""
-    return dumps.by_declared_command(target) or capture_files(target, work)
-
-
 def capture_files(target: Target, work: Path) -> Capture:
     """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`."""
     pid = redis.find_server(target)

@@ -24,7 +24,6 @@ from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import read_configured
 from manor.volumes.engines import REDIS
 
-PROGRAMS: Final = REDIS.programs
 SAVE_WITHIN_S: Final = 3600.0
 REPLY_WITHIN_S: Final = 30.0
 BYTES_MAX: Final = 1 << 20  # of a reply or a config file

@@ -36,11 +36,6 @@ def publish_point(node: Node, key: str, point: RestorePoint) -> None:
     node.restic().run_unlocking(words, stream=explain)
 
 
-def list_points(node: Node) -> list[PublishedPoint]:
-    """Return the restore points of all volumes and clusters. Raises ManorError."""
-    return points_among(node.restic().tagged(POINT_TAG))
-
-
 def points_among(snapshots: Sequence[Listed]) -> list[PublishedPoint]:
     found = []
     for listed in snapshots:

@@ -256,20 +256,3 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
                 raise ManorError(f"ambiguous service `{text}`; scheduled services: {names}")
             raise NotFound(f"unknown service `{text}`; scheduled services: {names}")
         return matches[0]
-
-
-def local_services() -> tuple[str, list[str]] | None:
-    """Return `ProjectSelection.local_services` for the working directory. Kept for existing callers."""
-    return ProjectSelection().local_services()
-
-
-def resolve_service(text: str, schedule: Schedule | None = None) -> tuple[str, str]:
-    """Resolve `[PROJECT/]SERVICE` as `ProjectSelection.service` does. Kept for existing callers."""
-    return ProjectSelection().service(text, schedule)
-
-
-def add_cluster_option(parser: argparse.ArgumentParser) -> None:
-    """Add `--cluster`, whose value `choose_cluster` takes."""
-    parser.add_argument(
-        "--cluster", metavar="NAME", help="cluster to use (default: the one in manor.yaml, else `default`)"
-    )

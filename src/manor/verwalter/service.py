@@ -164,7 +164,7 @@ class Daemon:
         if self.node.is_forgotten:
             applied = standby_schedule(envelope, self.options.identity.hostname, self.deployer.deployed)
         if not self.options.dry_run:
-            self.own_volumes.want(envelope)
+            self.own_volumes.want_pins(envelope)
             self.service_map.want(applied)
             self.ingress.want(applied)
             self.certificates.domains = decode_schedule(applied).served_domains

@@ -2,9 +2,9 @@
 
 import time
 
+from manor.compatibility.retired.unused.verwalter import parse_lines
 from manor.lithos.process_config import OutputReader
 from manor.verwalter.ingress.access_log import KEEP_S, AccessLog
-from manor.verwalter.ingress.metrics import parse_lines
 
 
 def test_logs_are_bounded_and_a_follower_misses_nothing(tmp_path):

@@ -13,7 +13,7 @@ def test_a_node_learns_when_a_volume_has_left_it(tmp_path):
         written = asyncio.Event()
         writer = OwnVolumesWriter(tmp_path, "n1", SimpleNamespace(set=lambda *_: written.set()))
         pins = {"shop/data": {"host": "n2", "ts": 7, "arrivals": [{"host": "n2", "generation": 7}]}}
-        writer.want(SimpleNamespace(data={"state": {"_cluster": {"volumes": pins}}}))
+        writer.want_pins(SimpleNamespace(data={"state": {"_cluster": {"volumes": pins}}}))
         task = asyncio.create_task(writer.run())
         await asyncio.wait_for(written.wait(), 60)
         task.cancel()
@@ -32,7 +32,7 @@ def test_a_lock_reaches_lithos_without_the_disk_and_ends_there_too(tmp_path):
         written = asyncio.Event()
         writer = OwnVolumesWriter(storage, "n1", SimpleNamespace(set=lambda *_: written.set()))
         pins = {"shop/data": {"host": "n1", "ts": 1, "lock": lock}}
-        writer.want(SimpleNamespace(data={"state": {"_cluster": {"volumes": pins}}}))
+        writer.want_pins(SimpleNamespace(data={"state": {"_cluster": {"volumes": pins}}}))
         task = asyncio.create_task(writer.run())
         await asyncio.wait_for(written.wait(), 60)
         task.cancel()

@@ -55,16 +55,16 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     request = RestoreRequest(
         name=name,
         into=options.project_name,
-        at=options.at if getattr(options, "before", None) is None else _moment_before(nodes, name, options.before),
+        at=options.at if options.before is None else _moment_before(nodes, name, options.before),
         snapshot=options.snapshot,
         from_cluster=options.from_cluster,
         node=options.node,
-        scope=getattr(options, "scope", None),
-        allow_empty=getattr(options, "allow_empty", False),
+        scope=options.scope,
+        allow_empty=options.allow_empty,
     )
     if request.scope == "lost":
         _require_majority(nodes)
-    is_dry_run = getattr(options, "dry_run", False)
+    is_dry_run = options.dry_run
     restoration = Restore(nodes=nodes, request=request, stored_only=options.stored)
     operation = None if is_dry_run else restoration.resume()
     if operation is None:
@@ -79,7 +79,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             return
         targets = {step.volume: step.node for step in checked.plan.steps}
         with lifting_fences_on_failure(nodes.transfer):
-            confirm_and_fence(nodes.transfer, targets, is_confirmed=getattr(options, "yes", True))
+            confirm_and_fence(nodes.transfer, targets, is_confirmed=options.yes)
             operation = restoration.run(checked)
     for step in operation.steps:
         if step.volume in operation.deferred:

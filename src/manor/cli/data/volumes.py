@@ -134,7 +134,7 @@ class Volumes:
             confirm_and_fence(
                 self._access,
                 {plan.volume.name: plan.node},
-                is_confirmed=getattr(options, "yes", True),
+                is_confirmed=options.yes,
                 asks_anyway=bool(warnings),
                 refusal=refusal if plan.needs_consent else None,
                 source=str(options.file),

@@ -42,7 +42,7 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
     return None
 
 
-def local_services(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
+def services_of_run(run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:
     """Return the named services of the run, or all."""
     state = run.state()
     if state is None:

@@ -24,10 +24,7 @@ from manor.client.wait import QUICK_S, announce_if_slow, awaited_response, queri
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
-from manor.model.health.problems import find_problems
-from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
-from manor.model.schedule_parts import Schedule
 from manor.model.views.backup_notices import backup_notices
 from manor.provision.clusters import Host
 
@@ -129,19 +126,6 @@ def fetch_load(agent: Client) -> dict[str, dict[str, float]]:
     """Return query -> node -> value, for those of QUERIES that cantal responds to."""
     readings = fetch_usage(agent, QUERIES).readings
     return {name: {reading.node: reading.value for reading in of_query} for name, of_query in readings.items()}
-
-
-def wrong(status: Mapping[str, Any], nodes: Mapping[str, Any], roles: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the problems that these three responses show. Kept for existing callers: `fetch_problems` finds more."""
-    snapshot = HealthSnapshot(
-        now=int(time.time() * 1000),
-        status=msgspec.convert(status, Status),
-        nodes=msgspec.convert(nodes, dict[str, NodeInfo]),
-        roles=msgspec.convert(roles, dict[str, RoleInfo]),
-        from_leader=True,
-        schedule=Schedule(),
-    )
-    return (problem.message for problem in find_problems(snapshot) if problem.kind != "data_missing")
 
 
 def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Iterator[str]:

@@ -19,7 +19,7 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-from manor.cli.develop.local import add_local_option, local_run, local_services, print_output
+from manor.cli.develop.local import add_local_option, local_run, print_output, services_of_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
 from manor.client.connection import Connection
@@ -97,7 +97,7 @@ def _print_local(context: Context, run: BackgroundRun) -> None:
     query = _query(context)
     if query.since or query.until or query.grep or options.node or options.timestamps or options.json or options.access:
         context.usage_error("on this machine, only SERVICE, --follow, --tail and --no-log-prefix apply")
-    local_services(context, run, options.names)
+    services_of_run(run, options.names)
     tail = None if options.tail is None and options.lines is None else query.last
     print_output(run, options.names, tail, follow=options.follow, prefix=not options.no_log_prefix)
 

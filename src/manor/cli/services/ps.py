@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, get_args
 
-from manor.cli.develop.local import add_local_option, local_run, local_services, print_services
+from manor.cli.develop.local import add_local_option, local_run, print_services, services_of_run
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.reports import dead_nodes_with, silent_nodes
@@ -43,7 +43,7 @@ def _run(context: Context) -> None:
         states.update(options.status or ())
         if "exited" in states:
             states.add("failed")
-        local = local_services(context, run, options.names)
+        local = services_of_run(run, options.names)
         print_services(context, [service for service in local if not states or service.state in states])
         return
     projects = [context.project.name] if options.names else context.project.roles

@@ -13,3 +13,15 @@ def _with_defaults(options: Any, **defaults: object) -> Any:
 
 def for_switch(options: Any) -> Any:
     return _with_defaults(options, keep_going=False)
+
+
+def for_restore(options: Any) -> Any:
+    return _with_defaults(options, before=None, scope=None, allow_empty=False, dry_run=False, yes=True)
+
+
+def for_load(options: Any) -> Any:
+    return _with_defaults(options, yes=True)
+
+
+def for_update(options: Any) -> Any:
+    return _with_defaults(options, strict=False, yes=False)

@@ -9,8 +9,12 @@ CHANGES = Changes(
     },
     names={
         "backup.databases:shell": "shell:shell_command",
+        "backup.databases:require_loaded": "compatibility.retired.unused.backup:require_loaded",
+        "backup.methods:capture": "compatibility.retired.unused.backup:capture",
         "backup.model:Snapshot": "BackupSnapshot",
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
         "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
+        "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
+        "backup.restore_points:list_points": "compatibility.retired.unused.backup:list_points",
     },
 )

@@ -94,6 +94,7 @@ CHANGES = Changes(
         "cli.data.volumes:BACKUPS_DIR": "volume_operations.save:BACKUPS_DIR",
         "cli.data.volumes:INTERRUPTED": "cli.runner:INTERRUPTED",
         "cli.data.volumes:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",
+        "cli.develop.local:local_services": "compatibility.retired.unused.cli:services_in_context",
         "cli.doctor.firewall:COMMAND_TIMEOUT_S": "lithos.network.host_firewall:TIMEOUT_S",
         "cli.doctor.firewall:CONNECT_TIMEOUT_S": "lithos.network.peer_checks:CONNECT_TIMEOUT_S",
         "cli.doctor.firewall:LINKS": "lithos.network.forward_rules:LINKS",
@@ -158,6 +159,10 @@ CHANGES = Changes(
         "cli.nodes.setup:wait_well": "provision.joining:wait_until_joined",
         "cli.nodes.status:look": "fetch_overview",
         "cli.nodes.status:measured": "fetch_load",
+        "cli.nodes.status:wrong": "compatibility.retired.unused.cli:wrong",
+        "cli.project:add_cluster_option": "compatibility.retired.unused.cli:add_cluster_option",
+        "cli.project:local_services": "compatibility.retired.unused.cli:local_services",
+        "cli.project:resolve_service": "compatibility.retired.unused.cli:resolve_service",
         "cli.projects.deploy:BLOCKING": "client.conditions.rollout_status:BLOCKING",
         "cli.projects.deploy:BUILD_TIMEOUT_S": "deployment.assemble.build_images:BUILD_TIMEOUT_S",
         "cli.projects.deploy:FIRST_RELEASE_WITHIN_S": "client.conditions.rollout:FIRST_RELEASE_WITHIN_S",
@@ -212,6 +217,8 @@ CHANGES = Changes(
         "cli.runner:Command",
     ],
     forms={
+        "cli.data.backup_restore:restore": {"options": "compatibility.retired.options:for_restore"},
+        "cli.data.volumes:Volumes.load": {"options": "compatibility.retired.options:for_load"},
         "cli.project:ProjectSelection.service": {
             "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
         },

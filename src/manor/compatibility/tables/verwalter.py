@@ -99,6 +99,7 @@ CHANGES = Changes(
         "verwalter.api.log_access:PATTERNS": "http.read_limits:PATTERNS",
         "verwalter.api.logs:ReadingLogs": "LogHandlers",
         "verwalter.api.queries:Looking": "QueryHandlers",
+        "verwalter.certificates.pem:self_signed_placeholder": "compatibility.retired.unused.verwalter:self_signed_placeholder",
         "verwalter.ctl.session:BadUsage": "client.options:BadUsage",
         "verwalter.ctl.session:TOKEN_BYTES_MAX": "client.options:TOKEN_BYTES_MAX",
         "verwalter.ctl.session:URL": "client.options:URL",
@@ -130,6 +131,7 @@ CHANGES = Changes(
         "verwalter.images.service:STRANGERS_ASKED": "verwalter.images.fetch:RANDOM_SOURCES",
         "verwalter.images.service:TOLD_AFTER_S": "verwalter.images.fetch:REPORT_AFTER_S",
         "verwalter.ingress.locations:http_definitions": "compatibility.retired.unused.verwalter:http_definitions",
+        "verwalter.ingress.metrics:parse_lines": "compatibility.retired.unused.verwalter:parse_lines",
         "verwalter.ingress.nginx:TRIES": "verwalter.ingress.upstreams:TRIES",
         "verwalter.ingress.runner:BUCKETS_S": "verwalter.ingress.metrics:BUCKETS_S",
         "verwalter.metadata:Trouble": "SkippedFile",
@@ -197,6 +199,10 @@ CHANGES = Changes(
         "verwalter.api.volume_sizes:VolumeSizes": {
             "schedule": "compatibility.retired.schedule_readers:as_schedule_source"
         },
+        "verwalter.ctl.actions:update": {"options": "compatibility.retired.options:for_update"},
         "verwalter.ingress.publisher:version_label": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
+    members={
+        "verwalter.render.own_volumes:OwnVolumesWriter.want": "compatibility.retired.unused.verwalter:want",
     },
 )

@@ -73,9 +73,9 @@ def _change_version(session: Session, options: Options, document: dict[str, Any]
 
 def _refuse_hazards(session: Session, options: Options) -> str | None:
     """Return why the change does not go on, or None if it does."""
-    if getattr(options, "strict", False):  # released callers pass their own options
+    if options.strict:
         return "nothing was changed, because of --strict; leave it out to continue anyway"
-    if getattr(options, "yes", False) or session.json or not is_attended():
+    if options.yes or session.json or not is_attended():
         return None
     with contextlib.suppress(EOFError):
         if is_confirmed(_say, question="Continue anyway?"):

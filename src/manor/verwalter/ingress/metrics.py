@@ -123,12 +123,6 @@ def _read_and_probe(pipe: int, prober: Prober) -> Iterator[tuple[bytes, list[tup
             yield block, hangs
 
 
-def parse_lines(block: bytes) -> tuple[Mapping[bytes, int], Batch, bytes]:
-    """Split lines `HEAD<tab>TEXT`. Returns the count of each head, the texts by service, and an unfinished line."""
-    heads, texts, rest = _split_lines(block)
-    return *_group_lines(heads, texts), rest
-
-
 def _split_lines(block: bytes) -> tuple[list[bytes], list[bytes], bytes]:
     end = block.rfind(b"\n") + 1
     lines = block[:end]

@@ -40,8 +40,8 @@ class OwnVolumesWriter(FileWriter):
         self._agent = agent or AgentAddress()
         self._hostname = hostname
 
-    def want(self, envelope: Envelope, *, has_peers: bool = False) -> None:
-        """Take the schedule that is now in force. `has_peers` is deprecated and ignored."""
+    def want_pins(self, envelope: Envelope) -> None:
+        """Take the pins of the schedule that is now in force."""
         try:
             pins = decode_schedule(envelope).pins
         except msgspec.ValidationError:  # a custom scheduler's state

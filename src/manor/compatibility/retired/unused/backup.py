@@ -1,0 +1,35 @@
+"""Released names of `manor.backup` that manor no longer uses."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from manor.backup import dumps
+from manor.backup.databases import Server
+from manor.backup.inside import Ended
+from manor.backup.load_errors import first_error
+from manor.backup.methods import capture_files
+from manor.backup.model import BackupFailed, Capture, PublishedPoint, Target
+from manor.backup.node import Node
+from manor.backup.restore_points import POINT_TAG, points_among
+from manor.volumes.engines import REDIS
+
+PROGRAMS: Final = REDIS.programs
+
+
+def require_loaded(server: Server, ended: Ended) -> None:
+    """Raise BackupFailed unless the whole dump went in."""
+    ended.require_success(f"the client of {server.name}")
+    if (error := first_error(ended.errors.splitlines())) is not None:
+        raise BackupFailed("method", f"the client of {server.name} failed {error}")
+
+
+def capture(target: Target, work: Path) -> Capture:
+    """Return the capture by the declared `command`, or else by manor's own method."""
+    return dumps.by_declared_command(target) or capture_files(target, work)
+
+
+def list_points(node: Node) -> list[PublishedPoint]:
+    """Return the restore points of all volumes and clusters. Raises ManorError."""
+    return points_among(node.restic().tagged(POINT_TAG))
