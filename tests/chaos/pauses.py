@@ -9,8 +9,9 @@ from manor.kernel import namespaces
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
+from manor.model.cluster_actions import LockVolume, UnlockVolume
 
-LOCK = {"role": "_cluster", "volume": "counter/visits", "id": "chaos"}
+LOCK = {"volume": "counter/visits", "id": "chaos"}
 STORE_PORT = 9000
 
 
@@ -27,12 +28,12 @@ def paused_store(bed):
         return all(pause and pause.has_stopped for pause in pauses())
 
     def unlock():
-        bed.book.act(action="unlock_volume", **LOCK)
+        bed.book.apply(UnlockVolume(**LOCK))
         return True
 
     # The store serves before the leader ends its pause. A lock in between continues that pause, with `has_stopped` set.
     wait_until("an earlier pause has ended", lambda: not any(pauses()), within_s=60)
-    bed.book.act(action="lock_volume", **LOCK)
+    bed.book.apply(LockVolume(**LOCK, reason="a test", replaces_data=""))
     try:
         wait_until("the store is paused", has_stopped, within_s=60)
         yield

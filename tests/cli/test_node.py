@@ -162,7 +162,7 @@ def remove_during_move(removal, monkeypatch):
 
     monkeypatch.setattr("manor.cli.nodes.removal.read_view", lambda _: view(pins, a="alive", b="alive", c="alive"))
     monkeypatch.setattr("manor.cli.nodes.removal.stores_copy", lambda _: False)
-    monkeypatch.setattr(VolumeAccess, "act", refuse)
+    monkeypatch.setattr(VolumeAccess, "apply", refuse)
     monkeypatch.setattr(Operations, "read", lambda _: {"1": move})
     monkeypatch.setattr(Operations, "follow", lambda *_: pins.update(pinned("b")))
     monkeypatch.setattr(NodeRemoval, "_evacuate", lambda *_: drained.append(pins["shop/data"]["host"]))
@@ -207,7 +207,7 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
     agent = SimpleNamespace(
         get=decoding(lambda path: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
     )
-    monkeypatch.setattr("manor.cli.nodes.removal.node_action", lambda *_, **__: members.clear())
+    monkeypatch.setattr("manor.cli.nodes.removal.change_node", lambda *_, **__: members.clear())
     assert removal._leave_while_running(agent, "a")
     assert not leaders
 

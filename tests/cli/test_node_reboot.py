@@ -12,6 +12,7 @@ from manor.client import changes, wait
 from manor.config.errors import ManorError
 from manor.deployment.nodes.drain import describe_residents
 from manor.kernel import pending_reboot
+from manor.model.cluster_actions import DrainNode
 from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes
@@ -210,7 +211,7 @@ def test_the_majority_is_kept(cluster):
 
 def test_a_drain_returns_when_the_others_are_gone_and_names_what_stays(cluster):
     world = cluster({"web": {"instances": 6}} | DB)
-    node_reboot.node_action(world, "drain_node", "n3")
+    node_reboot.change_node(world, DrainNode(node="n3"))
     assert describe_residents(drain.wait_for_moves(world, "n3")) == "shop/db (its volume is there)"
     assert list(world.play.machines["n3"].instances) == ["shop/db-a.0"]
 

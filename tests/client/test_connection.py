@@ -9,6 +9,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import NoLeader
 from manor.client.wait import Done, Waiting
 from manor.http.client import NoConnection, Refused
+from manor.model.actions import Restart
 from tests.client.clock import virtual_clock as virtual_clock
 
 REPORTING = {"report": {"id": "", "hostname": "", "at": 0}}
@@ -36,7 +37,7 @@ def test_a_response_is_reused_until_it_is_old_or_the_cluster_is_changed(virtual_
     assert [connection.get("/n"), connection.get("/n")] == [1, 1]
     virtual_clock.sleep(2)
     assert connection.get("/n") == 2
-    connection.act(action="restart")
+    connection.submit(Restart(role="shop"))
     assert connection.get("/n") == 3
 
 

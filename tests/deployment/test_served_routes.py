@@ -295,7 +295,7 @@ def test_down_waits_for_the_routes_of_a_stopped_project(monkeypatch):
     def get(path):
         return fixed[path] if path in fixed else {"a": reports.pop(0)}
 
-    monkeypatch.setattr(down, "send_action", lambda *_, **__: None)
+    monkeypatch.setattr(down, "apply_action", lambda *_, **__: None)
     monkeypatch.setattr(down, "warn_of_silent_nodes", lambda *_: None)
     monkeypatch.setattr(down, "warning_of_kills", lambda *_: contextlib.nullcontext())
     down.remove_project(SimpleNamespace(get=get), "shop")

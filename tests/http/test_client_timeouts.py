@@ -4,8 +4,9 @@ import socket
 
 import pytest
 
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.http.client import Client, NoAnswer
+from manor.model.actions import Restart
 from manor.verwalter.api import actions, forwarding
 from manor.verwalter.durability import MAJORITY_WITHIN_S
 from tests.client.clock import virtual_clock as virtual_clock
@@ -34,5 +35,5 @@ def test_the_client_outwaits_every_node_that_may_hold_an_action():
 
 
 def test_actions_have_a_timeout_of_their_own(virtual_clock):
-    assert timeout_of(lambda agent: act(agent, action="restart"), answer_within_s=10) == 160
+    assert timeout_of(lambda agent: Connection(agent).submit(Restart(role="shop")), answer_within_s=10) == 160
     assert timeout_of(send_action, action_within_s=2) == 2

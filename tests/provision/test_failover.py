@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.deployment.execute.upload import open_upload_channel
 from manor.http.client import NoConnection
+from manor.model.actions import Remove
 from manor.provision.clusters import Cluster, ClusterFile, Host
 
 # Logs the request, and responds with the login, unless the file LOGIN.off exists.
@@ -32,7 +33,7 @@ def test_an_action_and_later_reads_go_to_another_node(cluster, tmp_path):
     agent = cluster.any_agent()
     copy = replace(agent, answer_within_s=60)
     (tmp_path / "a.off").touch()
-    assert act(agent, role="shop", action="remove") == {"node": "b"}
+    assert Connection(agent)._send_action(Remove(role="shop").to_document()) == {"node": "b"}
     (tmp_path / "a.off").unlink()
     assert agent.get("/v1/nodes") == copy.get("/v1/nodes") == {"node": "b"}
 

@@ -6,6 +6,9 @@ from unittest.mock import Mock
 import msgspec
 
 from manor.client import wait
+from manor.client.connection import Connection
+from manor.model.actions import ActionResult
+from manor.model.cluster_actions import AdmitNode
 from manor.model.responses import NodeInfo
 from manor.provision import readmission
 from manor.provision.clusters import Host
@@ -32,8 +35,8 @@ def test_setup_waits_until_it_can_retire_the_former_id(monkeypatch):
     views = iter(map(nodes_of_the_leader, (False, True, "forgotten")))
     status = SimpleNamespace(id="new", hostname="b", leader=SimpleNamespace(id="a"))
     agent = SimpleNamespace(get=lambda path, _: status if path == "/v1/status" else next(views))
-    monkeypatch.setattr(readmission, "act", act := Mock(return_value={"ok": True}))
+    monkeypatch.setattr(Connection, "submit", submit := Mock(return_value=ActionResult()))
     monkeypatch.setattr(wait, "clock", VirtualClock())
     cluster, host = SimpleNamespace(agent=lambda _: agent), Host(login="b", name="b", address="192.0.2.2")
     assert readmission.readmit(cluster, [host], Mock(), expects_leader=True)
-    act.assert_called_once_with(agent, role="_cluster", action="admit_node", node="b")
+    submit.assert_called_once_with(AdmitNode(node="b"))

@@ -4,8 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.http.client import NoConnection, Refused
+from manor.model.actions import ActionResult, Restart
 from tests.client.clock import virtual_clock as virtual_clock
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -29,18 +30,18 @@ def agent_with(*outcomes):
 
 
 def restart(agent):
-    return act(agent, role="site", action="restart")
+    return Connection(agent).submit(Restart(role="site"))
 
 
 def test_an_action_keeps_its_id_and_the_next_gets_another():
     agent = agent_with(UNCONFIRMED, NO_LEADER, NoConnection("it restarts"), {"ok": True})
-    assert restart(agent) == restart(agent) == {"ok": True}
+    assert restart(agent) == restart(agent) == ActionResult()
     *attempts, following = (action["request_id"] for action in agent.sent)
     assert attempts == 4 * attempts[:1] and following not in attempts
 
 
 def test_a_refusal_is_final():
-    assert restart(agent_with(NO_LEADER, REFUSAL, {"ok": True})) == REFUSAL
+    assert restart(agent_with(NO_LEADER, REFUSAL, {"ok": True})) == ActionResult(**REFUSAL)
     with pytest.raises(Refused, match="not yours"):
         restart(agent_with(Refused("not yours", 400, {}), {"ok": True}))
 

@@ -11,6 +11,7 @@ from manor.deployment import change
 from manor.deployment.assemble import compose_project
 from manor.deployment.execute import executor
 from manor.deployment.plan import planner, requests
+from manor.model.cluster_actions import UnlockVolume
 from manor.provision import administration, credentials
 from manor.volume_operations import fencing, move
 
@@ -22,7 +23,7 @@ def move_deletes_the_source_without_copying(patch):
         with transfer.stopped([key], "a move"):
             transfer.on_node(source, "remove", key)
             transfer.remote(target).run('mkdir -p "/var/lib/manor/volumes/$1"', key)
-        transfer.act("unlock_volume", key, node=target)
+        transfer.apply(UnlockVolume(volume=key, node=target))
 
     patch(move, "_run", run)
 

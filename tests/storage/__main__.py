@@ -14,7 +14,8 @@ from collections import Counter
 from itertools import islice, takewhile
 from pathlib import Path
 
-from manor.client.connection import act
+from manor.client.connection import Connection
+from manor.model.cluster_actions import MoveReplicatedVolume
 from tests.failure_log import record_failure
 from tests.storage.testbed import SMALL, open_testbed
 
@@ -33,8 +34,7 @@ def moving(bed, node, rng):
     """The source or the target of a move loses power during it."""
     volume = rng.choice(bed.storage().volumes)
     target = rng.choice(bed.others(volume.node))
-    action = {"role": "_cluster", "action": "move_replicated_volume", "volume": volume.name, "node": target}
-    act(bed.agent(node), **action)
+    Connection(bed.agent(node)).submit(MoveReplicatedVolume(volume=volume.name, node=target))
     time.sleep(rng.uniform(0, 3))
     with bed.powered_off(rng.choice([volume.node, target])):
         yield

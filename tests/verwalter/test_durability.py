@@ -5,13 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.execute.publish_release import publish_release
 from manor.deployment.plan.release_diff import differs
 from manor.http.client import Client, Refused
 from manor.kernel import mounts
+from manor.model.actions import ActionResult, Remove
 from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
 from tests.compose.unbuilt_release import release_with
@@ -59,9 +60,9 @@ def test_a_command_outlasts_the_end_of_the_leadership_that_got_its_action(pair):
             raise
 
     pair.signal(follower, signal.SIGSTOP)
-    response = act(SimpleNamespace(send_action=send_action), role="site", action="remove")
+    response = Connection(SimpleNamespace(send_action=send_action)).submit(Remove(role="site"))
     assert codes[0] == "unconfirmed"
-    assert response == {"ok": True, "message": "removed"}
+    assert response == ActionResult(message="removed")
     wait_until(
         lambda: all(pair.ask(name, "schedule")[1]["data"]["roles"]["site"]["version"] is None for name in pair.names)
     )

@@ -38,7 +38,7 @@ def transfer_reading(*pins):
 
 
 def test_a_node_removal_goes_on_with_the_other_volumes(tmp_path, monkeypatch):
-    monkeypatch.setattr(node_removal, "node_action", lambda *_: None)
+    monkeypatch.setattr(node_removal, "change_node", lambda *_: None)
     monkeypatch.setattr(node_removal, "wait_until_drained", lambda *_: None)
     moved = []
     transfer = transfer_reading({"shop/files": PIN}, {"shop/files": PIN})

@@ -20,6 +20,7 @@ from manor.cli.nodes import removal
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.model.actions import ActionResult
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
@@ -105,7 +106,7 @@ def answer(monkeypatch):
 
 
 def promote(nodes, hand_over, patch):
-    patch(nodes, "act", hand_over)
+    patch(nodes, "apply", lambda action: ActionResult(message=hand_over(action)))
     patch(volumes, "verify_volume", lambda *_: None)
     volumes.Volumes(nodes).promote(Namespace(name=KEY, node="new", yes=True))
 

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.access import certificate
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.features import Feature
 from manor.http.client import Refused
+from manor.model.actions import ActionResult
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.verwalter.images import routes
@@ -68,7 +70,7 @@ def test_a_refused_log_of_shipped_files(report, status, blames_age):
 
 @pytest.mark.parametrize("response", [{"message": "p/a p/b"}, {"message": "reworded", "volumes": ["p/a", "p/b"]}])
 def test_the_volumes_that_move_together(monkeypatch, response):
-    monkeypatch.setattr(access, "act", lambda *_, **__: {"ok": True, **response})
+    monkeypatch.setattr(Connection, "submit", lambda *_: ActionResult(**response))
     assert access.VolumeAccess(None, None, print).check_move("p/a", "a") == ["p/a", "p/b"]
 
 

@@ -13,6 +13,7 @@ import pytest
 from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.execute import replicated_volumes
+from manor.model.cluster_actions import UnlockVolume
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.model.views.storage import ReplicatedVolume
@@ -36,9 +37,9 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
     (volume / "rows").write_bytes(DATA)
 
     class LocalTransfer(Transfer):
-        def act(self, action, key, **fields):
-            sizes[action] = target.stat().st_size
-            if action == "unlock_volume":
+        def apply(self, action):
+            sizes[action.name()] = target.stat().st_size
+            if isinstance(action, UnlockVolume):
                 (volume / "rows").write_text("later")
 
         def command(self, node, operation, key):

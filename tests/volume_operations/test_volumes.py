@@ -21,6 +21,7 @@ from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.demo.wait import wait_until
+from manor.model.actions import ActionResult
 from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
@@ -424,7 +425,7 @@ def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
 
     monkeypatch.setattr(move, "verify_services", fail)
     monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
-    monkeypatch.setattr(removal, "node_action", lambda *_: None)
+    monkeypatch.setattr(removal, "change_node", lambda *_: None)
     monkeypatch.setattr(removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
     nodes = Nodes(tmp_path)
     host = Host(login="root@old", name=nodes.pins()[KEY].host, address="192.0.2.1")
@@ -438,7 +439,7 @@ def test_a_promotion_fails_if_the_service_does_not_start_on_the_copy(tmp_path, m
 
     stale = VolumeInfo(name=KEY, copies=["n2"], users=["site/web"])
     nodes = Nodes(tmp_path)
-    monkeypatch.setattr(nodes, "act", lambda *_, **__: "promoted")
+    monkeypatch.setattr(nodes, "apply", lambda _: ActionResult(message="promoted"))
     monkeypatch.setattr("manor.cli.data.volumes.find_volume", lambda *_: stale)
     monkeypatch.setattr("manor.volume_operations.verify.verify_services", fail)
     with pytest.raises(ManorError, match="keeps crashing"):

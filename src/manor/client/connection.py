@@ -30,7 +30,9 @@ from manor.client.wait import (
     retry,
     to_stderr,
 )
+from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
+from manor.model.actions import Action, ActionResult, read_result
 from manor.model.responses import CurrentSchedule
 
 MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build
@@ -64,20 +66,26 @@ class Connection:
         """Return the cluster. A command that changes it needs a leader's view, which has all reports."""
         return self.wait(lambda snapshot: Done(snapshot.view), within_s=0, needs_leader=needs_leader)
 
-    def act(self, **action: Any) -> dict[str, Any]:
-        """Send an action to the scheduler, and return its response once a majority of the nodes has stored it.
+    def submit(self, action: Action) -> ActionResult | None:
+        """Send an action to the scheduler, and return its result once a majority of the nodes has stored it.
 
-        It is sent again while the leader changes or a node restarts. The id tells the scheduler that it is the same
-        one. Raises ClientError. Once the action may have lasted, a failure says so: an older scheduler may be refusing
-        its repetition.
+        A custom scheduler may give no result. Raises ClientError.
+        """
+        return read_result(self._send_action(action.to_document()))
+
+    def _send_action(self, document: dict[str, Any]) -> Any:
+        """Send an action, and again while the leader changes or a node restarts.
+
+        The id tells the scheduler that it is the same one. Once the action may have lasted, a failure says so: an older
+        scheduler may be refusing its repetition.
         """
         self._responses.clear()
-        request = {**action, "request_id": secrets.token_hex(8)}
+        request = {**document, "request_id": secrets.token_hex(8)}
         failures: list[ClientError] = []
 
-        def send() -> dict[str, Any]:
+        def send() -> Any:
             try:
-                return self.agent.send_action(request) or {}
+                return self.agent.send_action(request)
             except ClientError as error:
                 failures.append(error)
                 raise
@@ -89,8 +97,9 @@ class Connection:
             if earlier is not None and earlier is not error and (is_unconfirmed(earlier) or is_temporary(error)):
                 raise _with_later_failure(earlier, str(error)) from error
             raise
-        if response.get("ok") is False and (unconfirmed := _last(failures, is_unconfirmed)):
-            raise _with_later_failure(unconfirmed, str(response.get("error")))
+        result = read_result(response)
+        if result is not None and not result.ok and (unconfirmed := _last(failures, is_unconfirmed)):
+            raise _with_later_failure(unconfirmed, result.error or "refused")
         return response
 
     def wait(
@@ -174,9 +183,11 @@ class Connection:
             waiting.clock.sleep(at_most_s)
 
 
-def act(agent: Client, **action: Any) -> dict[str, Any]:
-    """Send an action to the scheduler. See `Connection.act`."""
-    return Connection(agent).act(**action)
+def require_applied(result: ActionResult | None, subject: str, error: type[ManorError] = ManorError) -> ActionResult:
+    """Return the result of an action on nodes or volumes, unless the scheduler has refused or ignored it."""
+    if result is None or not result.ok:
+        raise error((result and result.error) or f"the cluster's scheduler does not manage {subject}")
+    return result
 
 
 def _last(failures: Sequence[ClientError], matches: Callable[[ClientError], bool]) -> ClientError | None:

@@ -18,6 +18,7 @@ from manor.demo import load_generator
 from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
+from manor.model.actions import Scale
 from manor.model.responses import Kind
 from manor.provision.packages import find_packages
 
@@ -122,7 +123,7 @@ class Check:
         self.figures.seconds(f"workers scaled to {WORKERS_SCALED}, all seen serving", time.monotonic() - began, 4)
 
     def scale(self, count: int | str) -> None:
-        self.book.act(role="site", action="scale", daemon="web", count=count)
+        self.book.apply(Scale(role="site", daemon="web", count=count))
 
     def ship_a_release(self) -> None:
         self.book.change("2")

@@ -17,12 +17,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, home
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.cluster import Cluster
 from manor.http.client import Client
 from manor.kernel.files import remove_tree
+from manor.model.actions import Action
 from manor.packaging import deb
 from manor.packaging.sources import GENERATED, SHARE, walk
 
@@ -215,12 +216,12 @@ class GuestBook:
             raise NotYet(f"{old[0]} is still considered the leader")
         return new[0]
 
-    def act(self, **action: object) -> None:
+    def apply(self, action: Action) -> None:
         """Send an action to the scheduler. Raises StepFailed if it is refused."""
         agent = self.cluster.agent(self.living()[0], VERWALTER_PORT, self.token)
-        answer = act(agent, **action)
-        if not answer.get("ok"):
-            raise StepFailed(f"action {action}: {answer}")
+        result = Connection(agent).submit(action)
+        if result is None or not result.ok:
+            raise StepFailed(f"action {action.to_document()}: {result}")
 
     def role(self, name: str, on: str | None = None) -> Mapping[str, Any]:
         found: Mapping[str, Any] = self.verwalter(on or self.living()[0]).get("/v1/roles").get(name) or {}

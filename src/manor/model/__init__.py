@@ -1,6 +1,7 @@
 """The typed model of a cluster, which nodes and clients share. Nothing here does I/O or reads a clock.
 
 responses.py    what the API returns
+actions.py      what clients request of the scheduler; `cluster_actions.py` for nodes and volumes
 schedule.py     the leader's decisions, as JSON; `schedule_parts.py` and `role_state.py` read it into structs
 reports.py      what a node tells the leader
 release.py      a release as commands build and read it

@@ -6,14 +6,11 @@ They are in the scheduler's state rather than in sandbox files, because the lead
 from __future__ import annotations
 
 import re
-from typing import Final
 
 import msgspec
 
 from manor.model.ingress.route_options import DOMAIN_PATTERN
 from manor.model.schedule import found_at
-
-ALLOW_DOMAIN: Final = "allow_domain"  # the action
 
 
 class DomainAllowance(msgspec.Struct, frozen=True, kw_only=True):

@@ -594,16 +594,6 @@ class Restored(Ok, frozen=True, kw_only=True):
     timestamp: int
 
 
-class ActionResult(Ok, frozen=True, kw_only=True):
-    """The built-in scheduler's response to an action. A custom scheduler may return any JSON."""
-
-    message: str | UnsetType = UNSET
-    error: str | UnsetType = UNSET
-    volumes: list[str] | UnsetType = UNSET  # for `check_volume_move`: those that move together
-    has_room: bool | UnsetType = UNSET  # for the same: all instances of their services fit on that node
-    hazards: list[str] | UnsetType = UNSET  # what it would do to volumes, if `accepted_hazards` lacks any of that
-
-
 class ActionQueued(Struct, frozen=True, kw_only=True):
     registered: int
 

@@ -15,6 +15,7 @@ from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, Refused
+from manor.model.cluster_actions import ForgetNode
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.provision.clusters import CANTAL_PORT, Cluster
@@ -59,7 +60,7 @@ def forget_nodes(survivors: Cluster, agent: Client, names: Collection[str], *, r
         for name in members:  # refused while the leader still considers it alive
             try:
                 with changes.attempt(membership_of(name), _describe_departure(name)):
-                    agent.send_action({"role": "_cluster", "action": "forget_node", "node": name})
+                    agent.send_action(ForgetNode(node=name).to_document())
             except NotAuthorised as error:
                 raise SetupFailed(str(error)) from error  # a ClientError would be retried
         return awaited if members or snapshot.status.schedule_id is None else Done(None)

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from manor.client.connection import act
+from manor.client.connection import Connection
 from manor.client.wait import Waiting
 from manor.delivery.progress import Display
 from manor.http.client import Client
+from manor.model.cluster_actions import AdmitNode
 from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import Cluster, Host
 from manor.provision.joining import has_leader, in_parallel, wait_until
@@ -42,11 +43,11 @@ def _admit(agent: Client, host: Host, display: Display) -> bool:
         node = nodes.get(status.hostname)
         if node is not None and not node.former_ids:
             return node.id == status.id and not node.ambiguous
-        response = act(agent, role="_cluster", action="admit_node", node=status.hostname)
-        if response.get("ok") and not was_missing:
+        result = Connection(agent).submit(AdmitNode(node=status.hostname))
+        if result and result.ok and not was_missing:
             was_missing = True
             display.node(host.login, "rejoining")
-        if node is not None and not response:
+        if node is not None and result is None:
             display.say(f"{host.login}: its former machine id stays a member; this scheduler cannot forget nodes")
             return True
         return False

@@ -10,14 +10,16 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from typing import IO, Any, Final
+from typing import IO, Final
+
+import msgspec
 
 from manor.client import changes
 from manor.client.conditions.volumes import (
     services_stopped,
     volume_pinned,
 )
-from manor.client.connection import Connection, act
+from manor.client.connection import Connection, require_applied
 from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S
@@ -26,6 +28,8 @@ from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import require_attached
 from manor.features import Feature
 from manor.http.client import Client
+from manor.model.actions import ActionResult
+from manor.model.cluster_actions import CheckVolumeMove, LockVolume, RenewVolumeLock, UnlockVolume, VolumeAction
 from manor.model.schedule_parts import Schedule
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
@@ -87,24 +91,20 @@ class VolumeAccess:
     def pins(self) -> Mapping[str, VolumePin]:
         return self.schedule().pins
 
-    def act(self, action: str, key: str, **fields: str) -> str:
-        return str(self._send_action(action, key, **fields)["message"])
+    def apply(self, action: VolumeAction) -> ActionResult:
+        """Send an action with this command's id, so that its own locks admit it."""
+        return require_applied(Connection(self.agent).submit(msgspec.structs.replace(action, id=self.id)), "volumes")
 
     def check_move(self, key: str, target: str) -> list[str]:
         """Return the volumes that must move together, if their services can run on the target."""
-        answer = self._send_action("check_volume_move", key, node=target)
-        return list(answer.get("volumes") or answer["message"].split())  # an older leader sends only the message
+        result = self.apply(CheckVolumeMove(volume=key, node=target))
+        # An older leader sends only the message.
+        return result.volumes or (result.message or "").split()
 
     def has_room(self, key: str, target: str) -> bool | None:
         """Return whether the volume's services fit on the target; None if the move is refused for another reason."""
-        answer = act(self.agent, role="_cluster", action="check_volume_move", volume=key, id=self.id, node=target)
-        return bool(answer.get("has_room", True)) if answer.get("ok") else None
-
-    def _send_action(self, action: str, key: str, **fields: str) -> Any:
-        answer = act(self.agent, role="_cluster", action=action, volume=key, id=self.id, **fields)
-        if not answer.get("ok"):
-            raise ManorError(answer.get("error") or "the cluster's scheduler does not manage volumes")
-        return answer
+        result = Connection(self.agent).submit(CheckVolumeMove(volume=key, id=self.id, node=target))
+        return result.has_room is not False if result and result.ok else None
 
     # Commands on nodes.
 
@@ -179,7 +179,7 @@ class VolumeAccess:
 
         def renew() -> None:
             for key in keys:
-                self.act("renew_volume_lock", key)
+                self.apply(RenewVolumeLock(volume=key))
 
         def keep_renewing() -> None:
             while not done.wait(RENEW_EVERY_S):
@@ -193,7 +193,7 @@ class VolumeAccess:
                 for key in keys:
                     effect = f"the services of {key} are stopped for up to {LEASE_MS // 1000} s more"
                     with changes.attempt(f"lock of {key}", effect):
-                        self.act("lock_volume", key, reason=reason, replaces_data="yes" if replaces_data else "")
+                        self.apply(LockVolume(volume=key, reason=reason, replaces_data="yes" if replaces_data else ""))
                 threading.Thread(target=keep_renewing, daemon=True).start()
                 self._wait_stopped(keys)
             yield
@@ -208,9 +208,9 @@ class VolumeAccess:
         finally:
             done.set()
 
-    def unlock(self, key: str, **fields: str) -> None:
+    def unlock(self, key: str, *, node: str = "", filled: str = "") -> None:
         """Let the services of a stopped volume start again."""
-        self.act("unlock_volume", key, **fields)
+        self.apply(UnlockVolume(volume=key, node=node, filled=filled))
         changes.forget(f"lock of {key}")
 
     def _wait_stopped(self, keys: Sequence[str]) -> None:

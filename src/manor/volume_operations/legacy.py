@@ -22,6 +22,7 @@ from manor.backup.restore_plan import (
 )
 from manor.client import changes
 from manor.config.errors import ManorError
+from manor.model.cluster_actions import PinVolume, PinVolumeForDump, RenewVolumeLock
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.node_streams import last_lines, run_on
@@ -42,7 +43,7 @@ def move(access: VolumeAccess, sources: Mapping[str, str], target: str) -> None:
     for key, source in sources.items():
         changes.made(key, f"{key} may be on {source} or on {target}; repeat the command to complete its move")
         access.on_node(source, "retire", key)
-        access.act("renew_volume_lock", key)
+        access.apply(RenewVolumeLock(volume=key))
         access.on_node(target, "activate", key)
         access.unlock(key, node=target)
         changes.made(key, f"{key} is on {target}")
@@ -83,10 +84,10 @@ def restore(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> list[
         raise ManorError(f"{changes.unchanged()}: {error}") from error
     for step in plan.steps:
         if step.volume in deferred:
-            access.act("pin_volume_for_dump", step.volume, node=step.node)
+            access.apply(PinVolumeForDump(volume=step.volume, node=step.node))
             changes.made(step.volume, f"{step.volume} is restored as a dump on {step.node}")
         elif step.volume not in facts.pins:
-            access.act("pin_volume", step.volume, node=step.node)
+            access.apply(PinVolume(volume=step.volume, node=step.node))
     hosts = {step.volume: step.node for step in plan.steps if step.volume not in deferred}
     if hosts:
         swap_in(

@@ -8,6 +8,7 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import wait_for_volumes
 from manor.deployment.execute.verifier import verify_services
+from manor.model.cluster_actions import MoveReplicatedVolume
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory
@@ -125,7 +126,7 @@ def _run(access: VolumeAccess, plan: MovePlan) -> None:
         _copy(access, plan)  # the scheduler lets the replicated ones follow
     elif plan.replicated:
         with changes.attempt(plan.request.volume, f"{', '.join(plan.replicated)}: the move to {target} goes on"):
-            access.act("move_replicated_volume", plan.request.volume, node=target)
+            access.apply(MoveReplicatedVolume(volume=plan.request.volume, node=target))
     if plan.replicated:
         wait_for_volumes(access.agent, plan.replicated, access.say, target=target)
 

@@ -25,6 +25,7 @@ from manor.deployment.execute.replicated_volumes import fetch_storage, wait_unti
 from manor.deployment.node_features import require_feature
 from manor.features import Feature, has_feature
 from manor.http.client import NotAuthorised, Refused
+from manor.model.cluster_actions import ForgetVolume
 from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
@@ -137,7 +138,7 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     removal = check_removal(access, plan)
     if plan.forgets_pin:
         with changes.attempt(key, f"the cluster has forgotten {key}; repeat the command to delete what is left of it"):
-            access.act("forget_volume", key)
+            access.apply(ForgetVolume(volume=key))
     for host in plan.hosts:
         if host in plan.live_hosts:
             changes.made(f"{key} on {host}", f"the copy of {key} on {host} may be partly deleted")

@@ -19,6 +19,7 @@ from manor.client.wait import WaitFailed, retry
 from manor.config.errors import ManorError
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
+from manor.model.cluster_actions import NoteVolumeSave
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
@@ -72,7 +73,7 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
     if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record
-            access.act("note_volume_save", volume.name, place=place, size=str(path.stat().st_size))
+            access.apply(NoteVolumeSave(volume=volume.name, place=place, size=str(path.stat().st_size)))
     warn_unless_ready(access, stopped)
     return path
 

@@ -10,8 +10,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-import msgspec
-
 from manor.backup.model import STORED
 from manor.client import changes
 from manor.client.conditions.volumes import (
@@ -20,13 +18,14 @@ from manor.client.conditions.volumes import (
     describe_phase,
     participants_report,
 )
-from manor.client.connection import Connection
+from manor.client.connection import Connection, require_applied
 from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.http.client import Client
+from manor.model.cluster_actions import CancelVolumeOperation, StartVolumeOperation
 from manor.model.responses import NodeInfo
 from manor.provision.calls import Call
 from manor.provision.remote import Remote
@@ -152,13 +151,13 @@ class Operations:
         with contextlib.ExitStack() as attempts:
             for volume in operation.volumes:
                 attempts.enter_context(changes.attempt(volume, _describe_submitted(operation)))
-            self._act("start_volume_operation", id, operation=msgspec.to_builtins(operation))
+            require_applied(self._connection.submit(StartVolumeOperation(id=id, operation=operation)), "volumes")
         self.say("the nodes carry this out, also if this command ends")
         return self.follow(id)
 
     def cancel(self, id: str) -> Operation:
         with changes.attempt(id, "the operation is cancelled, unless it was too late; see `manor volumes`"):
-            self._act("cancel_volume_operation", id)
+            require_applied(self._connection.submit(CancelVolumeOperation(id=id)), "volumes")
         return self._wait(id)
 
     def follow(self, id: str) -> Operation:
@@ -200,11 +199,6 @@ class Operations:
         for subject in (id, *operation.volumes):
             changes.forget(subject)
         return operation
-
-    def _act(self, action: str, id: str, **fields: object) -> None:
-        response = self._connection.act(role="_cluster", action=action, id=id, **fields)
-        if not response.get("ok"):
-            raise ManorError(response.get("error") or "the cluster's scheduler does not manage volumes")
 
 
 def _url_host(address: str) -> str:

@@ -314,5 +314,5 @@ def test_manor_rollback_compares_the_schema_as_it_is_now(monkeypatch, target, se
     shop.deploy_web()
     shop.run(30)
     shop.data |= seen
-    monkeypatch.setattr(schema_change, "act", lambda _, **action: answer_to(shop.play, **action))
+    monkeypatch.setattr(Connection, "_send_action", lambda _, action: answer_to(shop.play, **action))
     assert schema_change.describe_schema_since(Connection(Agent(shop)), "shop", target).startswith(line)

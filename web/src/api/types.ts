@@ -67,6 +67,7 @@ export type ActionResult = {
   volumes?: Array<string>
   has_room?: boolean
   hazards?: Array<string>
+  running?: string
 }
 
 export type Allowances = {

@@ -20,19 +20,19 @@ from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
 from manor.deployment.assemble.formats import require_current_nodes
 from manor.deployment.execute.ingress_changes import CONFIRMED_WITHIN_S, wait_for_refusals, wait_for_withdrawal
-from manor.deployment.execute.updates import send_action
+from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import require_feature
 from manor.deployment.queries import ENABLE, fetch_default_sandbox
 from manor.features import Feature
 from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
 from manor.model.allowances import Allowances
-from manor.model.allowed_domains import ALLOW_DOMAIN, is_exact_domain
+from manor.model.allowed_domains import is_exact_domain
+from manor.model.cluster_actions import AllowDomain
 from manor.model.responses import NodeInfo
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
-from manor.trust.tokens import CLUSTER
 
 # The container formats that came with these sandbox options.
 _HOST_NETWORK_FORMAT: Final = 3
@@ -162,7 +162,7 @@ def _allow(context: Context) -> None:
         allow(context.cluster, options.name, needed, print)
     for domain in options.domain:
         with changes.attempt(domain, f"{domain} is allowed"):
-            send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=options.name)
+            apply_action(context.agent, AllowDomain(domain=domain, project=options.name))
         print(f"{options.name} may serve {domain} below another project's wildcard")
 
 
@@ -192,7 +192,7 @@ def _revoke_domains(context: Context) -> None:
     for domain in allowed if options.all else options.domain:
         if domain in allowed:
             with changes.attempt(domain, f"{domain} is revoked"):
-                send_action(context.agent, CLUSTER, action=ALLOW_DOMAIN, domain=domain, project=None)
+                apply_action(context.agent, AllowDomain(domain=domain, project=None))
             context.connection.wait(partial(_domain_revoked, domain), within_s=CONFIRMED_WITHIN_S)
             wait_for_withdrawal(context.agent, context.warn)
         print(f"{options.name} may not serve {domain} below another project's wildcard")

@@ -20,6 +20,7 @@ from manor.client.tables import print_json
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
 from manor.http.client import Client
+from manor.model.cluster_actions import AbandonReplicatedVolume
 from manor.model.views.storage import ReplicatedVolume, StorageOverview
 from manor.provision.storage_nodes import open_storage_nodes
 from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
@@ -131,7 +132,7 @@ def _abandon(context: Context) -> None:
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
         _require_damage(context.agent, key)  # another node may be trying by now
     with changes.attempt(key, f"the replicated data of {key} is given up"):
-        VolumeAccess(context.cluster, context.agent, context.warn).act("abandon_replicated_volume", key)
+        VolumeAccess(context.cluster, context.agent, context.warn).apply(AbandonReplicatedVolume(volume=key))
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
     print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")
 
@@ -176,7 +177,7 @@ def _disable(context: Context) -> None:
         changes.made("storage", "replicated storage is partly disabled; repeat the command to complete that")
         nodes.stop_agents(is_ceph_lost=bool(abandoned))
         for key in abandoned:
-            access.act("abandon_replicated_volume", key)
+            access.apply(AbandonReplicatedVolume(volume=key))
         nodes.on_each(nodes.remotes, "disable", "removing its storage")
     for node, server in servers.items():
         if device := server.disk.device:

@@ -20,6 +20,7 @@ from manor.client import changes
 from manor.client.tables import ago
 from manor.config.errors import ManorError, NotFound
 from manor.kernel.threads import preload_msgspec_types
+from manor.model.cluster_actions import PromoteVolume
 from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
@@ -187,7 +188,7 @@ class Volumes:
         with lifting_fences_on_failure(self._access):
             confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
             with changes.attempt(volume.name, f"the copy of {volume.name} on {options.node} is the live one"):
-                print(self._access.act("promote_volume", volume.name, node=options.node))
+                print(self._access.apply(PromoteVolume(volume=volume.name, node=options.node)).message)
         verify_volume(self._access, volume.name)
 
     def remove(self, options: argparse.Namespace) -> None:

@@ -7,7 +7,7 @@ import contextlib
 from msgspec import Struct, to_builtins
 
 from manor.cli.nodes.drain import rebalancing_notice, wait_for_moves
-from manor.cli.nodes.removal import NodeRemoval, find_host, node_action, require_host
+from manor.cli.nodes.removal import NodeRemoval, change_node, find_host, require_host
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.nodes import drains_within_s
 from manor.client.killed_servers import warning_of_kills
@@ -15,6 +15,7 @@ from manor.config.errors import ManorError
 from manor.deployment.execute.silent_nodes import describe_silence
 from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
 from manor.deployment.services import ClusterView
+from manor.model.cluster_actions import ActivateNode, DrainNode
 from manor.model.responses import Status
 from manor.provision.forgetting import read_view
 from manor.provision.members import refresh_members
@@ -80,7 +81,7 @@ def _drain(context: Context) -> None:
     for service in host_writers(context.connection.view(needs_leader=True), name):
         print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
     with warning_of_kills(context.connection, context.warn):
-        node_action(agent, "drain_node", name)
+        change_node(agent, DrainNode(node=name))
         staying = [] if context.options.no_wait else wait_for_moves(agent, name)
     stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
     if stuck:
@@ -103,7 +104,7 @@ def _drain(context: Context) -> None:
 
 def _activate(context: Context) -> None:
     name = _node_name(context, context.options.node)
-    print(node_action(context.agent, "active_node", name))
+    print(change_node(context.agent, ActivateNode(node=name)))
     with contextlib.suppress(ManorError):  # the node is active in any case
         if notice := rebalancing_notice(context.agent, name):
             print(notice)

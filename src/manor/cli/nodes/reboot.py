@@ -14,7 +14,7 @@ from typing import Final
 
 from manor.cli.confirmation import confirm
 from manor.cli.nodes.drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
-from manor.cli.nodes.removal import node_action
+from manor.cli.nodes.removal import change_node
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
@@ -27,6 +27,7 @@ from manor.deployment.nodes import reboot_plan
 from manor.deployment.nodes.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client, ClientError
+from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
 from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -140,16 +141,16 @@ class RollingReboot:
             wait_until(lambda: remote.run(shell_script("daemons_run")) == "", started, self.within_s, self._row(host))
             self._wait(agent, host, partial(reboot_plan.awaited_return, node=name, boot_id=boot_id))
             if not is_alone:
-                node_action(agent, "drain_node", name)
+                change_node(agent, DrainNode(node=name))
             prove_nodes(self.cluster, [host], self.display)
             self._wait(agent, host, partial(reboot_plan.awaited_ingress, node=name, before=before))
         except (ManorError, KeyboardInterrupt):
             if in_maintenance:  # otherwise it is drained already, and there may be no leader to wait for
                 self.display.node(host.login, "waiting for the leader to end its maintenance mode")
                 with contextlib.suppress(ManorError):
-                    node_action(self.cluster.any_agent(), "drain_node", name)
+                    change_node(self.cluster.any_agent(), DrainNode(node=name))
             raise
-        node_action(agent, "active_node", name)
+        change_node(agent, ActivateNode(node=name))
         self._wait(agent, host, partial(awaited_mode, node=name, mode="active"))
         self._wait(agent, host, partial(reboot_plan.awaited_services, before=before))
         self._wait(agent, host, partial(self._awaited_copy, node=name))
@@ -161,7 +162,7 @@ class RollingReboot:
         """Move what can move. Return whether maintenance mode had to take the traffic off replicas that stay."""
         name = host.name
         self.display.node(host.login, "draining")
-        node_action(agent, "drain_node", name)
+        change_node(agent, DrainNode(node=name))
         try:
             wait_for_moves(agent, name, self.within_s, self._row(host))
             staying = list(residents(self._wait(agent, host, partial(self._awaited_work, node=name)), name))
@@ -174,14 +175,14 @@ class RollingReboot:
                 self.display.say(f"warning: {text}")
             in_maintenance = not all(resident.pauses for resident in staying)
             if in_maintenance:
-                node_action(agent, "maintenance_node", name)
+                change_node(agent, MaintainNode(node=name))
                 self._wait(agent, host, partial(awaited_mode, node=name, mode="maintenance"))
             view = self._wait(agent, host, reboot_plan.awaited_routes)
             reboot_plan.require_rebootable(view, name)
             self._require_other_copies(view, name)
         except (ManorError, KeyboardInterrupt):
             with contextlib.suppress(ManorError):
-                node_action(agent, f"{mode}_node", name)
+                change_node(agent, MODE_ACTIONS[mode](node=name))
             raise
         return in_maintenance
 
@@ -247,7 +248,7 @@ def _end_maintenance(agent: Client, name: str) -> bool:
     """
     with contextlib.suppress(ManorError):
         if agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
-            node_action(agent, "drain_node", name)
+            change_node(agent, DrainNode(node=name))
             return True
     return False
 

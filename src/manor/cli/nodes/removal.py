@@ -22,7 +22,7 @@ from manor.cli.findings import report_findings
 from manor.cli.nodes.drain import wait_for_moves
 from manor.client import changes
 from manor.client.conditions.nodes import DRAINED_WITHIN_S, node_drained, node_left
-from manor.client.connection import Connection, act
+from manor.client.connection import Connection, require_applied
 from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
@@ -30,6 +30,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
 from manor.http.client import Client, ClientError
+from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -79,13 +80,11 @@ def require_host(cluster: Cluster, login: str) -> Host:
     return host
 
 
-def node_action(agent: Client, action: str, node: str, **fields: object) -> str:
+def change_node(agent: Client, action: NodeAction) -> str:
     """Send an action on a node to the scheduler, record its effect, and return the scheduler's message."""
-    with changes.attempt(node, _EFFECTS.get(action, "{node} was changed").format(node=node)):
-        response = act(agent, role="_cluster", action=action, node=node, **fields)
-        if not response.get("ok"):
-            raise SetupFailed(response.get("error") or "the cluster's scheduler does not manage nodes")
-    return str(response["message"])
+    effect = _EFFECTS.get(action.name(), "{node} was changed").format(node=action.node)
+    with changes.attempt(action.node, effect):
+        return require_applied(Connection(agent).submit(action), "nodes", SetupFailed).message or ""
 
 
 def wait_until_drained(agent: Client, node: str) -> None:
@@ -238,7 +237,7 @@ class NodeRemoval:
 
     def _evacuate(self, host: Host, access: VolumeAccess, moves: Mapping[str, str]) -> None:
         self.display.node(host.login, "draining")
-        node_action(access.agent, "drain_node", host.name)
+        change_node(access.agent, DrainNode(node=host.name))
         for key, target in moves.items():
             self.display.node(host.login, f"moving volume {key} to {target}")
             pin = access.pins().get(key)
@@ -246,11 +245,11 @@ class NodeRemoval:
                 continue
             may_be_unused = not (pin.exists or pin.is_movable)
             if may_be_unused and access.on_node(host.name, "state", key) == "absent":
-                access.act("unlock_volume", key, node=target)
+                access.apply(UnlockVolume(volume=key, node=target))
             else:
                 move_volume(access, MoveRequest(volume=key, target=target))
         if self.abandon_volumes and read_view(access.agent).volumes_on(host.name):
-            node_action(access.agent, "drain_node", host.name, deadline="0s")  # their services cannot move
+            change_node(access.agent, DrainNode(node=host.name, deadline="0s"))  # their services cannot move
         wait_until_drained(access.agent, host.name)
 
     def _wait_for_runs(self, agent: Client, host: Host) -> None:
@@ -263,7 +262,7 @@ class NodeRemoval:
         if "former_ids" not in agent.get("/v1/nodes?brief=1").get(name, {}):
             return False
         with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
-            node_action(agent, "remove_node", name, abandon_volumes=self.abandon_volumes)
+            change_node(agent, RemoveNode(node=name, abandon_volumes=self.abandon_volumes))
         note_departure(name)
         within_s = FORGOTTEN_WITHIN_S
         Connection(agent).wait(
@@ -337,7 +336,7 @@ def _choose_target(access: VolumeAccess, keys: Sequence[str], candidates: Sequen
     for target in candidates:
         try:
             for key in keys:
-                access.act("check_volume_move", key, node=target)
+                access.apply(CheckVolumeMove(volume=key, node=target))
         except ManorError as error:
             refusals.append(error)
         else:

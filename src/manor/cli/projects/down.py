@@ -25,10 +25,11 @@ from manor.delivery.errors import BadUsage
 from manor.deployment.assemble.external_volumes import fetch_external_volumes
 from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
-from manor.deployment.execute.updates import send_action
+from manor.deployment.execute.updates import apply_action
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
+from manor.model.actions import Remove
 from manor.model.responses import RoleInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
@@ -171,7 +172,7 @@ def remove_project(
     before = describe_roles(schedule, {}, ()).get(role, RoleInfo())
     try:
         with changes.attempt(role, f"{role} is removed from the schedule until the next `manor deploy`"):
-            send_action(agent, role, action="remove")
+            apply_action(agent, Remove(role=role))
     except DeployFailed:
         if not _is_removed(schedule, role):  # else this is a repetition
             raise

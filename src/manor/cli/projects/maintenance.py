@@ -9,10 +9,11 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.execute.ingress_changes import wait_for_maintenance
-from manor.deployment.execute.updates import send_action
+from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import require_feature
 from manor.deployment.services import long_running
 from manor.features import Feature
+from manor.model.actions import SetMaintenance
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 
 DEFAULT_PAGE: Final = Path("maintenance.html")
@@ -48,7 +49,7 @@ def _run(context: Context) -> None:
         require_feature(context.agent, Feature.MAINTENANCE, "for this")
     services = ", ".join(names) or "all services"
     with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
-        send_action(context.agent, project, action="maintenance", on=is_on, daemons=names, page=page)
+        apply_action(context.agent, SetMaintenance(role=project, on=is_on, daemons=names, page=page))
     wait_for_maintenance(context.agent, project, names, is_on=is_on, page=page)
     print(f"{project}: maintenance is {options.mode} for {services}")
 

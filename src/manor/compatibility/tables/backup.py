@@ -8,8 +8,8 @@ CHANGES = Changes(
         "backup.watchdog": "kernel.watchdog",
     },
     names={
-        "backup.databases:shell": "shell:shell_command",
         "backup.databases:require_loaded": "compatibility.retired.unused.backup:require_loaded",
+        "backup.databases:shell": "shell:shell_command",
         "backup.methods:capture": "compatibility.retired.unused.backup:capture",
         "backup.model:Snapshot": "BackupSnapshot",
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",

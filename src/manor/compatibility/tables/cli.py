@@ -86,7 +86,7 @@ CHANGES = Changes(
         "cli.clusters:COMMAND_TIMEOUT_S": "cli.remote:COMMAND_TIMEOUT_S",
         "cli.clusters:LAST_WORDS_MAX": "cli.remote:ERROR_CHARACTERS_MAX",
         "cli.clusters:LED_AGAIN_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
-        "cli.clusters:act": "client.connection:act",
+        "cli.clusters:act": "compatibility.retired.action_writers:act",
         "cli.clusters:as_root": "cli.remote:as_root",
         "cli.data.backup_restore:SETTLED_STATES": "client.conditions.services:SETTLED_STATES",
         "cli.data.backup_restore:format_time": "backup.history:format_time",
@@ -121,6 +121,7 @@ CHANGES = Changes(
         "cli.nodes.membership:has_leader": "provision.joining:has_leader",
         "cli.nodes.membership:in_parallel": "provision.joining:in_parallel",
         "cli.nodes.membership:wait_until_joined": "provision.joining:wait_until_joined",
+        "cli.nodes.removal:node_action": "compatibility.retired.action_writers:node_action",
         "cli.nodes.setup:CLOCK_REFUSED_S": "provision.preflight:CLOCK_REFUSED_S",
         "cli.nodes.setup:CLOCK_WARNING_S": "provision.preflight:CLOCK_WARNING_S",
         "cli.nodes.setup:CONFIGURE_TIMEOUT_S": "provision.node_config:CONFIGURE_TIMEOUT_S",
@@ -222,7 +223,6 @@ CHANGES = Changes(
         "cli.project:ProjectSelection.service": {
             "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
         },
-        "cli.project:resolve_service": {"schedule": "compatibility.retired.schedule_readers:as_optional_schedule"},
         "cli.services.exec:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
 )

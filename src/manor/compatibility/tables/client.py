@@ -4,6 +4,7 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
+        "client.connection:act": "compatibility.retired.action_writers:act",
         "client.snapshot:Snapshot": "ClusterSnapshot",
         "client.conditions.rollout:BLOCKING": "client.conditions.rollout_status:BLOCKING",
         "client.conditions.rollout:LEADER_WITHIN_S": "client.timeouts:LEADER_WITHIN_S",
@@ -30,5 +31,8 @@ CHANGES = Changes(
     ],
     forms={
         "client.push:send": {"begun": "compatibility.retired.begun_delivery:as_struct"},
+    },
+    members={
+        "client.connection:Connection.act": "compatibility.retired.action_writers:act_on_connection",
     },
 )

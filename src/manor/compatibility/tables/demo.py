@@ -19,4 +19,7 @@ CHANGES = Changes(
         "demo.screen:picture": "render_dashboard",
         "demo.wait:TookTooLong": "WaitTimeout",
     },
+    members={
+        "demo.example_site:GuestBook.act": "compatibility.retired.action_writers:act_on_site",
+    },
 )

@@ -4,6 +4,7 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
+        "model.allowed_domains:ALLOW_DOMAIN": "compatibility.retired.action_writers:ALLOW_DOMAIN",
         "model.health.snapshot:Snapshot": "HealthSnapshot",
         "model.backup_status:STATUS_FILE": "verwalter.backup_files:STATUS_FILE",
         "model.backup_status:read_backup_status": "verwalter.backup_files:read_backup_status",
@@ -11,6 +12,7 @@ CHANGES = Changes(
         "model.network.service_map:SERVICE_MAP_BYTES_MAX": "lithos.formats.service_map_file:SERVICE_MAP_BYTES_MAX",
         "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
         "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
+        "model.responses:ActionResult": "model.actions:ActionResult",
         "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
         "model.schedule:Shelf": "ScheduleCache",
         "model.schedule:descent": "ancestors_of",

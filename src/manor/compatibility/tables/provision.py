@@ -8,7 +8,7 @@ CHANGES = Changes(
         "provision.clusters:BACK_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
         "provision.clusters:LED_AGAIN_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
         "provision.clusters:RemoteFailed": "provision.remote:RemoteFailed",
-        "provision.clusters:act": "client.connection:act",
+        "provision.clusters:act": "compatibility.retired.action_writers:act",
         "provision.joining:POLL_S": "client.wait:EVERY_S",
         "provision.joining:wait_for": "compatibility.retired.deployment:wait_for",
         "provision.node_config:ON_NODE": "compatibility.retired.nodes:CONFIGURE_COMMAND",

@@ -100,6 +100,7 @@ CHANGES = Changes(
         "verwalter.api.logs:ReadingLogs": "LogHandlers",
         "verwalter.api.queries:Looking": "QueryHandlers",
         "verwalter.certificates.pem:self_signed_placeholder": "compatibility.retired.unused.verwalter:self_signed_placeholder",
+        "verwalter.ctl.actions:UPDATES": "compatibility.retired.action_writers:UPDATES",
         "verwalter.ctl.session:BadUsage": "client.options:BadUsage",
         "verwalter.ctl.session:TOKEN_BYTES_MAX": "client.options:TOKEN_BYTES_MAX",
         "verwalter.ctl.session:URL": "client.options:URL",
@@ -146,8 +147,11 @@ CHANGES = Changes(
         "verwalter.render.templates:Asked": "ScheduleLookups",
         "verwalter.render.templates:Failed": "TemplateError",
         "verwalter.scheduler.roles.jobs:GAP_MINUTES_MAX": "model.cron:GAP_MINUTES_MAX",
+        "verwalter.scheduler.roles.operator_actions:Action": "compatibility.retired.action_readers:Action",
         "verwalter.scheduler.roles.operator_actions:Refused": "ActionRefused",
-        "verwalter.scheduler.roles.operator_actions:end_modes": "update_node_modes",
+        "verwalter.scheduler.roles.operator_actions:apply_to_cluster": "compatibility.retired.action_readers:apply_to_cluster",
+        "verwalter.scheduler.roles.operator_actions:end_modes": "verwalter.scheduler.roles.node_actions:update_node_modes",
+        "verwalter.scheduler.roles.operator_actions:update_node_modes": "verwalter.scheduler.roles.node_actions:update_node_modes",
         "verwalter.scheduler.roles.placement:Room": "model.rules.node_usage:NodeUsage",
         "verwalter.scheduler.roles.ports:PortBook": "PortAllocator",
         "verwalter.scheduler.roles.rollout:FAILURES": "verwalter.scheduler.roles.update_health:FAILURES",
@@ -163,6 +167,9 @@ CHANGES = Changes(
         "verwalter.scheduler.roles.rollout:pace": "model.rules.pacing:pace",
         "verwalter.scheduler.roles.rollout:replace": "verwalter.scheduler.roles.slots:replace",
         "verwalter.scheduler.roles.rollout:turn_back": "verwalter.scheduler.roles.rollback:revert_update",
+        "verwalter.scheduler.roles.volume_actions:ACTIONS": "compatibility.retired.action_readers:VOLUME_ACTIONS",
+        "verwalter.scheduler.roles.volume_actions:LEASE_MS": "volumes.coordinator:LEASE_MS",
+        "verwalter.scheduler.roles.volume_operations:ACTIONS": "compatibility.retired.action_readers:OPERATION_ACTIONS",
         "verwalter.scheduler.roles.volumes:CONFIRM_EVERY_MS": "model.rules.new_volumes:CONFIRM_EVERY_MS",
         "verwalter.scheduler.roles.volumes:confirm_pins": "volumes.policy.placement:confirm_pins",
         "verwalter.scheduler.roles.volumes:merge_groups": "volumes.policy.placement:merge_groups",
@@ -201,6 +208,24 @@ CHANGES = Changes(
         },
         "verwalter.ctl.actions:update": {"options": "compatibility.retired.options:for_update"},
         "verwalter.ingress.publisher:version_label": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "verwalter.scheduler.roles.node_actions:NodeActions.apply": {
+            "action": "compatibility.retired.action_readers:cluster_action"
+        },
+        "verwalter.scheduler.roles.operator_actions:allow_domain": {
+            "action": "compatibility.retired.action_readers:domain_action"
+        },
+        "verwalter.scheduler.roles.operator_actions:apply": {
+            "action": "compatibility.retired.action_readers:role_action"
+        },
+        "verwalter.scheduler.roles.volume_actions:VolumeActions.apply": {
+            "action": "compatibility.retired.action_readers:cluster_action"
+        },
+        "verwalter.scheduler.roles.volume_hazards:hazards_of_action": {
+            "action": "compatibility.retired.action_readers:version_change"
+        },
+        "verwalter.scheduler.roles.volume_operations:apply": {
+            "action": "compatibility.retired.action_readers:cluster_action"
+        },
     },
     members={
         "verwalter.render.own_volumes:OwnVolumesWriter.want": "compatibility.retired.unused.verwalter:want",

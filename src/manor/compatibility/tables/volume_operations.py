@@ -13,4 +13,7 @@ CHANGES = Changes(
     forms={
         "volume_operations.usage:check_mounted": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
+    members={
+        "volume_operations.access:VolumeAccess.act": "compatibility.retired.action_writers:act_on_volume",
+    },
 )

@@ -32,4 +32,7 @@ CHANGES = Changes(
             "wanted": "compatibility.retired.release_readers:as_service_mounts",
         },
     },
+    members={
+        "volumes.policy.actions:PinActions.apply": "compatibility.retired.action_readers:apply_to_pins",
+    },
 )

@@ -13,10 +13,11 @@ from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
 from manor.deployment.execute.last_lines import process_log_lines
-from manor.deployment.execute.updates import restart_service, send_action
+from manor.deployment.execute.updates import apply_action, restart_service
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.agent_clock import cluster_time
+from manor.model.actions import Migrate
 from manor.model.responses import RoleInfo
 
 _CLOCK_SKEW_MS: Final = 5_000
@@ -29,7 +30,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
         update = snapshot.roles.get(project, RoleInfo()).update
         try:
             with changes.attempt(project, f"the migrations of {project} continue; deploy again to follow them"):
-                send_action(session.connection.agent, project, action="migrate", version=version)
+                apply_action(session.connection.agent, Migrate(role=project, version=version))
         except DeployFailed as refusal:
             if update is None:
                 return Failed(str(refusal))

@@ -16,9 +16,10 @@ from manor.client.snapshot import schedule_of
 from manor.client.timeouts import FAST_POLL_S
 from manor.delivery.progress import Display, show_row
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
-from manor.deployment.execute.updates import empty_option, roll_back, send_action, send_checked_action
+from manor.deployment.execute.updates import apply_action, change_version, roll_back
 from manor.deployment.release import DeployFailed
 from manor.http.client import Client, ClientError
+from manor.model.actions import Dismiss, Rollback
 from manor.model.responses import Kind, NodeInfo, RoleInfo
 from manor.model.views.services import role_state
 
@@ -37,7 +38,7 @@ def start_rollback(
 ) -> None:
     """Start the rollback. Raises DeployFailed.
 
-    `is_named`: the user has chosen the target. `accepted` and `confirm` are those of `send_checked_action`.
+    `is_named`: the user has chosen the target. `accepted` and `confirm` are those of `change_version`.
     """
     change = f"the rollback of {name} to {target} continues; `manor rollback -p {name} {target}` follows it"
     if role.rollback_to is UNSET:
@@ -45,9 +46,9 @@ def start_rollback(
             roll_back(agent, name, target, role.update, display)
     else:
         # A scheduler that does not know `exact` refuses any version but its own choice.
-        exact = {"exact": True} if is_named or target != role.rollback_to else {}
-        options = {**exact, **empty_option(allow_empty)}
-        send_checked_action(agent, name, accepted, confirm, change, action="rollback", version=target, **options)
+        exact = is_named or target != role.rollback_to
+        action = Rollback(role=name, version=target, exact=exact, allow_empty=list(allow_empty))
+        change_version(agent, action, accepted, confirm, change)
     show_row(display, name, f"rolling back to {target}")
 
 
@@ -92,5 +93,5 @@ def dismiss_rollback(agent: Client, name: str, role: RoleInfo, display: Display)
     for problem in fetch_problems(agent).problems:
         if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:
             with contextlib.suppress(DeployFailed):  # an older or custom scheduler
-                send_action(agent, name, action="dismiss")
+                apply_action(agent, Dismiss(role=name))
                 display.say(f"{name}: the rollback of {problem.subject} is no longer listed as a problem")

@@ -10,11 +10,12 @@ from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, schedule_of
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
-from manor.deployment.execute.updates import send_action
+from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import nodes_without
 from manor.deployment.services import ClusterView, ServiceStatus, role_state
 from manor.features import Feature
 from manor.http.client import Client
+from manor.model.actions import Scale
 from manor.model.reports import NodeReport
 
 IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
@@ -65,16 +66,16 @@ def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> 
 
 def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -> None:
     """Override counts, or with None return to the file's: all or none, if the scheduler can do that."""
-    wanted = {name: "auto" if count is None else count for name, count in counts.items()}
+    wanted: dict[str, int | str] = {name: "auto" if count is None else count for name, count in counts.items()}
     for name in counts:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not changed")
     if len(counts) > 1 and _scales_atomically(agent, project):
         with _recorded(project, counts):
-            send_action(agent, project, action="scale", counts=wanted)
+            apply_action(agent, Scale(role=project, counts=wanted))
         return
     for name, count in counts.items():
         with _recorded(project, {name: count}):
-            send_action(agent, project, action="scale", daemon=name, count=wanted[name])
+            apply_action(agent, Scale(role=project, daemon=name, count=wanted[name]))
 
 
 def _scales_atomically(agent: Client, project: str) -> bool:

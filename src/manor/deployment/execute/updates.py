@@ -12,13 +12,14 @@ import msgspec
 from manor.client import changes
 from manor.client.conditions.services import restarted
 from manor.client.conditions.updates import empty_starts_allowed, other_update_over, release_listed
-from manor.client.connection import Connection, act
+from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting
 from manor.delivery.progress import Display
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
+from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
 from manor.model.responses import Phase, RoleInfo, Update
 
 
@@ -84,19 +85,14 @@ def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInf
 
 
 def start_update(agent: Client, role: str, version: str, display: Display, allow_empty: Sequence[str] = ()) -> None:
-    send_action(agent, role, action="start_update", version=version, **empty_option(allow_empty))
+    apply_action(agent, StartUpdate(role=role, version=version, allow_empty=list(allow_empty)))
     display.node(role, f"starting the update to {version}")
-
-
-def empty_option(services: Sequence[str]) -> dict[str, list[str]]:
-    """Return `--allow-empty` as a part of an action."""
-    return {"allow_empty": list(services)} if services else {}
 
 
 def permit_empty(agent: Client, role: str, version: str, services: Sequence[str]) -> None:
     """Send `--allow-empty` for a version that has started already, and wait until no node refuses those services."""
     if services:
-        send_action(agent, role, action="allow_empty", version=version, **empty_option(services))
+        apply_action(agent, AllowEmpty(role=role, version=version, allow_empty=list(services)))
         lifted = partial(empty_starts_allowed, role, services)
         Connection(agent).wait(lifted, within_s=SETTLES_WITHIN_S, error=DeployFailed)
 
@@ -106,14 +102,14 @@ def roll_back(agent: Client, role: str, version: str, update: Update | None, dis
     if update is None:
         start_update(agent, role, version, display)
     elif update.phase is not Phase.REVERTING:
-        send_action(agent, role, action="revert")
+        apply_action(agent, Revert(role=role))
 
 
 def restart_service(agent: Client, project: str, service: str, say: Callable[[str], None]) -> None:
     """Replace a service's instances, and wait for the end: a role has one update at a time. Raises DeployFailed."""
     name = f"{project}/{service}"
     with changes.attempt(name, f"the restart of {name} continues"):
-        send_action(agent, project, action="restart", daemon=service)
+        apply_action(agent, Restart(role=project, daemon=service))
     try:
         Connection(agent, say).wait(partial(restarted, project, service), within_s=SETTLES_WITHIN_S)
     except WaitFailed as error:
@@ -123,34 +119,30 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
     changes.made(name, f"{name} is restarted")
 
 
-def send_action(agent: Client, role: str, **action: object) -> None:
-    _require_ok(role, act(agent, role=role, **action))
+def apply_action(agent: Client, action: Action) -> None:
+    """Send an action. Raises DeployFailed if the scheduler refuses it."""
+    _require_ok(action.role, Connection(agent).submit(action))
 
 
-def send_checked_action(
-    agent: Client,
-    role: str,
-    accepted: Sequence[str],
-    confirm: Callable[[list[str]], None],
-    change: str,
-    **action: object,
+def change_version(
+    agent: Client, action: VersionChange, accepted: Sequence[str], confirm: Callable[[list[str]], None], change: str
 ) -> None:
     """Send a change of version. `confirm` gets the leader's hazards beyond `accepted`, and raises to refuse them."""
     try:
-        with changes.attempt(role, change):
-            response = act(agent, role=role, accepted_hazards=accepted, **action)
-            _require_ok(role, response)
+        with changes.attempt(action.role, change):
+            result = Connection(agent).submit(msgspec.structs.replace(action, accepted_hazards=list(accepted)))
+            _require_ok(action.role, result)
     except DeployFailed:
-        unseen = [hazard for hazard in response.get("hazards") or () if hazard not in accepted]
+        unseen = [hazard for hazard in (result and result.hazards) or () if hazard not in accepted]
         if not unseen:
             raise
         confirm(unseen)
-        send_checked_action(agent, role, [*accepted, *unseen], confirm, change, **action)
+        change_version(agent, action, [*accepted, *unseen], confirm, change)
 
 
-def _require_ok(role: str, response: Mapping[str, Any]) -> None:
-    if not response.get("ok", True):
-        raise DeployFailed(f"{role}: {response.get('error')}")
+def _require_ok(role: str, result: ActionResult | None) -> None:
+    if result is not None and not result.ok:
+        raise DeployFailed(f"{role}: {result.error or 'refused'}")
 
 
 def describe_continuing(project: str, version: str) -> str:

@@ -6,11 +6,12 @@ import contextlib
 from functools import partial
 from typing import Final
 
-from manor.client.connection import Connection, act
+from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, schedule_of
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Done, Outcome, WaitFailed, Waiting
 from manor.http.client import Client, ClientError
+from manor.model.actions import ObserveData
 from manor.model.data_observation import DataObservation
 from manor.model.role_state import LeftData
 from manor.model.rules.rollback_safety import describe_schema_change
@@ -48,7 +49,8 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
 
 def _observe(agent: Client, project: str, last_id: str) -> DataObservation:
     with contextlib.suppress(ClientError, WaitFailed):
-        if act(agent, role=project, action="observe_data").get("ok"):
+        result = Connection(agent).submit(ObserveData(role=project))
+        if result and result.ok:
             connection = Connection(agent)
             condition = partial(_observed, project, last_id)
             return connection.wait(condition, within_s=_OBSERVED_WITHIN_S, every_s=FAST_POLL_S, unknown_within_s=0)

@@ -6,11 +6,12 @@ import math
 from functools import partial
 
 from manor.client.conditions.runs import run_ended
-from manor.client.connection import Connection, act
+from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView, role_state
 from manor.features import Feature, has_feature
 from manor.http.client import Client
+from manor.model.actions import ActionResult, ClaimRun
 
 
 class JobBusy(ManorError):
@@ -34,15 +35,16 @@ def claim_run(agent: Client, view: ClusterView, project: str, service: str, node
     reports = [member.report for member in view.nodes.values() if member.report is not None]
     if not all(has_feature(report, Feature.MANUAL_RUNS) for report in reports):
         return []
-    response = act(agent, role=project, action="claim_run", command=service, node=node)
-    if "running" in response:
+    result = Connection(agent).submit(ClaimRun(role=project, command=service, node=node))
+    result = result or ActionResult(ok=False, error="the scheduler gave no result")
+    if result.running:
         state = role_state(view.schedule, project)
         is_paused = state is not None and state.pause_of(service) is not None
-        raise JobBusy(response["error"], project, service, response["running"], is_paused=is_paused)
-    if not response.get("ok"):
+        raise JobBusy(str(result.error), project, service, result.running, is_paused=is_paused)
+    if not result.ok:
         remedy = f"to run it regardless, give its command: `manor run {project}/{service} COMMAND`"
-        raise ManorError(f"cannot tell whether `{service}` is running: {response.get('error')}; {remedy}")
-    return [f"--job={response['message']}", "--keep-result"]
+        raise ManorError(f"cannot tell whether `{service}` is running: {result.error}; {remedy}")
+    return [f"--job={result.message}", "--keep-result"]
 
 
 def wait_for_run(agent: Client, busy: JobBusy) -> None:

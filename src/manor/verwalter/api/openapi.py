@@ -13,6 +13,7 @@ from manor.delivery.origin import Origin
 from manor.http.routes import Route
 from manor.lithos.process_config import DefaultSandbox, ShippedUpdate
 from manor.model import responses as models
+from manor.model.actions import ActionResult
 from manor.model.output_page import OutputPage
 from manor.model.schedule import Envelope
 from manor.model.views.announcements import Announcement
@@ -66,7 +67,7 @@ OPERATIONS: Final = {
     "/v1/explain/{role}": Operation("Why instances are placed as they are", models.Explanation),
     "/v1/shadow/{name}": Operation("Last result of a shadow scheduler", models.ShadowResult),
     "/v1/action": Operation(
-        "Send an action to the scheduler", models.ActionResult, "wait", {"role": "site", "action": "restart"}
+        "Send an action to the scheduler", ActionResult, "wait", {"role": "site", "action": "restart"}
     ),
     "/v1/actions": Operation("Actions that no round has handled yet", dict[str, dict[str, Any]]),
     "/v1/render": Operation("Render roles again", models.Ok, "node", {"roles": ["site"]}),
@@ -175,7 +176,7 @@ def _describe(route: Route, schema: dict[str, Any]) -> dict[str, Any]:
             "default": _json_response("Error", models.ErrorResponse),
         },
     }
-    if operation.response is models.ActionResult:
+    if operation.response is ActionResult:
         described["responses"]["202"] = _json_response("Queued", models.ActionQueued)
         described["responses"]["204"] = {"description": "The scheduler has seen the action and returned nothing"}
     if operation.example is not None:

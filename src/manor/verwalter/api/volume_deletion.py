@@ -11,6 +11,7 @@ from manor.http.access import check_permission, check_scope
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.lithos.process_config import is_plain_name
+from manor.model.cluster_actions import ForgetVolume
 from manor.model.responses import Ok
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
@@ -33,9 +34,7 @@ class VolumeDeletion:
         """
         if request.identity is None or not request.identity.is_limited:
             return
-        action = request.json()
-        forgets = (found_at(action, "role"), found_at(action, "action")) == (CLUSTER, "forget_volume")
-        if forgets and not request.identity.covers(CLUSTER):
+        if ForgetVolume.matches(request.json()) and not request.identity.covers(CLUSTER):
             self.scope(request)
         else:
             role_in_body(request)

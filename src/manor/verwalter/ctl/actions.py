@@ -9,18 +9,29 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from manor.client.options import BadUsage
 from manor.client.tables import print_json
 from manor.config.errors import ManorError, visible
 from manor.config.prompt import is_attended, is_confirmed
+from manor.model import actions
+from manor.model.cluster_actions import MODE_ACTIONS, ForgetNode
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.verwalter.ctl.session import Session
 
 Options = argparse.Namespace
-UPDATES: Final = {"start": "start_update", "force": "force_version", "pause": "pause", "resume": "resume",
-                  "revert": "revert", "proceed": "proceed", "rollback": "rollback"}  # fmt: skip
-_CHANGES_OF_VERSION: Final = ("start", "force", "revert", "rollback")
-NODES: Final = ("drain", "maintenance", "active", "forget")
+_UPDATES: Final[dict[str, type[actions.Action]]] = {
+    "start": actions.StartUpdate,
+    "force": actions.ForceVersion,
+    "pause": actions.Pause,
+    "resume": actions.Resume,
+    "revert": actions.Revert,
+    "proceed": actions.Proceed,
+    "rollback": actions.Rollback,
+}
+_NODE_ACTIONS: Final = MODE_ACTIONS | {"forget": ForgetNode}
+NODES: Final = tuple(_NODE_ACTIONS)
 
 
 class ActionRefused(ManorError):
@@ -29,6 +40,10 @@ class ActionRefused(ManorError):
 
 def act(session: Session, document: dict[str, Any]) -> None:
     _show_response(session, session.client.send_action(document))
+
+
+def _submit(session: Session, action: actions.Action) -> None:
+    act(session, action.to_document())
 
 
 def _show_response(session: Session, answer: Any) -> None:
@@ -41,25 +56,25 @@ def _show_response(session: Session, answer: Any) -> None:
 
 
 def update(session: Session, options: Options) -> None:
-    if options.what not in UPDATES:
-        raise BadUsage(f"`update {options.role} {options.what}`: expected one of {', '.join(UPDATES)}")
+    if options.what not in _UPDATES:
+        raise BadUsage(f"`update {options.role} {options.what}`: expected one of {', '.join(_UPDATES)}")
     if options.what != "rollback" and (options.version is not None) != (options.what in ("start", "force")):
         raise BadUsage("`start` and `force` need a version, `rollback` may have one, and the others take none")
     version = {} if options.version is None else {"version": options.version}
-    document = {"role": options.role, "action": UPDATES[options.what], **version}
-    if options.what in _CHANGES_OF_VERSION:
-        _change_version(session, options, document)
+    action = _UPDATES[options.what](role=options.role, **version)
+    if isinstance(action, actions.VersionChange):
+        _change_version(session, options, action)
     else:
-        act(session, document)
+        _submit(session, action)
 
 
-def _change_version(session: Session, options: Options, document: dict[str, Any]) -> None:
+def _change_version(session: Session, options: Options, action: actions.VersionChange) -> None:
     """Send the action. Its hazards are treated as in `manor rollback`: a terminal asks, and a script is warned."""
     accepted: list[str] = []
     while True:
-        response = session.client.send_action(document | {"accepted_hazards": accepted})
-        is_refused = isinstance(response, dict) and response.get("ok") is False
-        hazards = response.get("hazards") if is_refused else None
+        response = session.client.send_action(replace(action, accepted_hazards=accepted).to_document())
+        result = actions.read_result(response)
+        hazards = result.hazards if result and not result.ok else None
         unseen = [hazard for hazard in hazards or () if hazard not in accepted]
         if not unseen:
             _show_response(session, response)
@@ -90,33 +105,31 @@ def _say(text: str) -> None:
 def scale(session: Session, options: Options) -> None:
     if options.count != "auto" and not options.count.isdecimal():
         raise BadUsage(f"`{options.count}`: expected a number or `auto`")
-    count = "auto" if options.count == "auto" else int(options.count)
-    act(session, {"role": options.role, "action": "scale", "daemon": options.daemon, "count": count})
+    count: int | str = "auto" if options.count == "auto" else int(options.count)
+    _submit(session, actions.Scale(role=options.role, daemon=options.daemon, count=count))
 
 
 def restart(session: Session, options: Options) -> None:
-    act(session, {"role": options.role, "action": "restart"})
+    _submit(session, actions.Restart(role=options.role))
 
 
 def auto_update(session: Session, options: Options) -> None:
     if options.on not in ("on", "off"):
         raise BadUsage(f"`{options.on}`: expected `on` or `off`")
-    act(session, {"role": options.role, "action": "auto_update", "on": options.on == "on"})
+    _submit(session, actions.AutoUpdate(role=options.role, on=options.on == "on"))
 
 
 def run(session: Session, options: Options) -> None:
-    node = {} if options.node is None else {"node": options.node}
-    act(session, {"role": options.role, "action": "run", "command": options.command, "args": options.args, **node})
+    _submit(session, actions.Run(role=options.role, command=options.command, args=options.args, node=options.node))
 
 
 def node(session: Session, options: Options) -> None:
     if options.what not in NODES:
         raise BadUsage(f"`node {options.name} {options.what}`: expected one of {', '.join(NODES)}")
-    document: dict[str, Any] = {"role": "_cluster", "action": f"{options.what}_node", "node": options.name}
-    for name in ("deadline", "until"):
-        if getattr(options, name) is not None:
-            document[name] = f"{getattr(options, name):.0f}s"  # the leader counts from its own time
-    act(session, document)
+    # Durations are sent, because the leader counts from its own time.
+    deadline = None if options.deadline is None else f"{options.deadline:.0f}s"
+    until = None if options.until is None else f"{options.until:.0f}s"
+    _submit(session, _NODE_ACTIONS[options.what](node=options.name, deadline=deadline, until=until))
 
 
 def action(session: Session, options: Options) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -37,6 +36,8 @@ class VolumeActionRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class PinActions:
+    """Changes pins. Each action returns its message, or raises VolumeActionRefused."""
+
     pins: dict[str, VolumePin]
     roles: Sequence[RoleFacts]
     in_use: Collection[str]  # by a job or a one-off container
@@ -44,40 +45,7 @@ class PinActions:
     now: int
     deleted: dict[str, int]
 
-    def apply(self, action: Mapping[str, Any]) -> str:
-        """Apply an action on a volume. Raises VolumeActionRefused."""
-        name, key, id, host = (str(action.get(part) or "") for part in ("action", "volume", "id", "node"))
-        match name:
-            case "promote_volume":
-                return self._promote(key, host)
-            case "pin_volume":
-                return self._pin(key, host)
-            case "pin_volume_for_dump":
-                return self._pin_for_dump(key, host)
-            case "forget_volume" if key in self.deleted and key not in self.pins:
-                return f"volume {key} is forgotten"
-        self._require_access(key, id, host)
-        match name:
-            case "check_volume_move":
-                return " ".join(self.check_move(key, host))  # older clients split this
-            case "note_volume_save":
-                return self._note_save(key, str(action.get("place"))[:200], str(action.get("size")))
-            case "forget_volume":
-                return self._forget(key)
-            case "move_replicated_volume":
-                return self._hand_over(key, host)
-            case "abandon_replicated_volume":
-                return self._abandon(key)
-            case "unlock_volume":
-                return self._unlock(key, host, is_filled=bool(action.get("filled")))
-            case "renew_volume_lock" if self.pins[key].lock is None:
-                raise VolumeActionRefused(f"the lock on {key} has expired")
-            case "lock_volume" | "renew_volume_lock":
-                reason = str(action.get("reason") or "an operator")[:100]
-                return self._lock(key, id, reason, replaces_data=bool(action.get("replaces_data")))
-        raise VolumeActionRefused(f"unknown action `{name}`")
-
-    def _require_access(self, key: str, id: str, host: str) -> None:
+    def require_access(self, key: str, id: str, host: str) -> None:
         pin = self.pins.get(key)
         if pin is None:
             raise VolumeActionRefused(f"unknown volume `{key}`")
@@ -88,13 +56,19 @@ class PinActions:
                 f"{key} is locked for {pin.lock.reason}; the lock of a killed command expires in {LEASE_MS // 1000} s"
             )
 
-    def _lock(self, key: str, id: str, reason: str, *, replaces_data: bool) -> str:
+    def lock(self, key: str, id: str, reason: str, *, replaces_data: bool) -> str:
         pin = self.pins[key]
         lock = pin.lock or VolumeLock(id=id, reason=reason, until_ts=0, replaces_data=replaces_data)
         self.pins[key] = replace(pin, lock=replace(lock, until_ts=self.now + LEASE_MS))
         return f"volume {key} is locked for {lock.reason}"
 
-    def _unlock(self, key: str, host: str, *, is_filled: bool) -> str:
+    def renew_lock(self, key: str) -> str:
+        lock = self.pins[key].lock
+        if lock is None:
+            raise VolumeActionRefused(f"the lock on {key} has expired")
+        return self.lock(key, lock.id, lock.reason, replaces_data=lock.replaces_data)
+
+    def unlock(self, key: str, host: str, *, is_filled: bool) -> str:
         pin = self.pins[key]
         host = host or pin.host
         if is_filled or host != pin.host:
@@ -102,7 +76,7 @@ class PinActions:
         self.pins[key] = replace(pin, lock=None)
         return f"volume {key} is unlocked on {host}"
 
-    def _hand_over(self, key: str, host: str) -> str:
+    def hand_over(self, key: str, host: str) -> str:
         """Move replicated volumes to another node, unless they are busy.
 
         Their node would keep them until a backup or a job ends, with the services down meanwhile.
@@ -124,7 +98,7 @@ class PinActions:
         self.pins.update({other: hand_over(pin, host, self.now) for other, pin in leaving.items()})
         return f"volume {key} moves to {host}"
 
-    def _abandon(self, key: str) -> str:
+    def abandon(self, key: str) -> str:
         """Turn a replicated volume into an ordinary one that is lost.
 
         A copy from before its replication must not pass for it.
@@ -140,30 +114,30 @@ class PinActions:
             self.pins[key] = replace(local, oldest_copy=local.generation) if pin.is_movable else local
         return f"the replicated data of {key} is given up"
 
-    def _note_save(self, key: str, place: str, size: str) -> str:
+    def note_save(self, key: str, place: str, size: str) -> str:
         if not (size.isdecimal() and len(size) < 19 and place.isprintable()):
             raise VolumeActionRefused("a saved copy needs a `place` and a `size` in bytes")
         self.pins[key] = replace(self.pins[key], saved=SavedCopy(ts=self.now, place=place, size=int(size)))
         return f"volume {key} was saved to {place}"
 
-    def _forget(self, key: str) -> str:
+    def forget(self, key: str) -> str:
         services = sorted({service.name for role in self.roles for service in role.services if key in service.binding})
         if services:
             raise VolumeActionRefused(f"{key} is used by {', '.join(services)}")
         self.deleted[key] = next_generation(self.pins.pop(key), self.now)
         return f"volume {key} is forgotten"
 
-    def _pin_for_dump(self, key: str, host: str) -> str:
+    def pin_for_dump(self, key: str, host: str) -> str:
         if key in self.pins and self.pins[key].state is not State.AWAITING_DUMP:
             raise VolumeActionRefused(f"{key} was created meanwhile; repeat the command")
-        message = self._pin(key, host)
+        message = self.pin(key, host)
         self.pins[key] = advance(self.pins[key], Event.DUMP_KEPT)
         return message
 
     def _create(self, key: str, host: str) -> VolumePin:
         return advance(create(key, host, self.now, self.deleted.get(key, 0)), Event.STORED)
 
-    def _pin(self, key: str, host: str) -> str:
+    def pin(self, key: str, host: str) -> str:
         """Choose the node of a volume that is restored before its project is deployed."""
         if host not in self.nodes or self.nodes[host].state != "alive":
             raise VolumeActionRefused(f"node `{host}` is not alive")
@@ -172,7 +146,7 @@ class PinActions:
             raise VolumeActionRefused(f"{key} is on {pin.host} already")
         return f"volume {key} will be on {host}"
 
-    def _promote(self, key: str, host: str) -> str:
+    def promote(self, key: str, host: str) -> str:
         """Make a stale copy the live one, which gives up all later writes."""
         pin, holders = self.pins.get(key), holders_of(key, self.nodes)
         if pin is not None and pin.is_movable:

@@ -44,9 +44,9 @@ def local_services() -> tuple[str, list[str]] | None:
     return ProjectSelection().local_services()
 
 
-def resolve_service(text: str, schedule: Schedule | None = None) -> tuple[str, str]:
+def resolve_service(text: str, schedule: Mapping[str, Any] | None = None) -> tuple[str, str]:
     """Resolve `[PROJECT/]SERVICE` as `ProjectSelection.service` does."""
-    return ProjectSelection().service(text, schedule)
+    return ProjectSelection().service(text, None if schedule is None else Schedule(schedule))
 
 
 def services_in_context(context: Context, run: BackgroundRun, names: Collection[str] = ()) -> list[LocalService]:

@@ -18,7 +18,8 @@ import croniter  # noqa: F401  # `cron.py` imports it late, when the worker has 
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.model.allowed_domains import ALLOW_DOMAIN
+from manor.model import cluster_actions
+from manor.model.actions import Action, ActionResult
 from manor.model.declaration import Declaration, Pin, Role, read_declaration
 from manor.model.role_errors import RoleError
 from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role, plain, read_parents
@@ -46,12 +47,13 @@ from manor.verwalter.scheduler.roles import (
     volume_actions,
     volume_operations,
 )
+from manor.verwalter.scheduler.roles.action_reader import read_cluster_action, read_role_action
 from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.data_checks import follow_data
 from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
 from manor.verwalter.scheduler.roles.early_exits import note_exits
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
-from manor.verwalter.scheduler.roles.node_actions import NodeActions
+from manor.verwalter.scheduler.roles.node_actions import NodeActions, update_node_modes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget
@@ -297,46 +299,42 @@ class _Round:
             self.answers[key] = {"ok": False}
             name = found_at(given[key], "role")
             with self.isolated(name) if isinstance(name, str) and name in self.rounds else contextlib.nullcontext():
-                try:
-                    self.answers[key] = self._respond(given[key])
-                except operator_actions.HazardsNotAccepted as refused:
-                    self.answers[key].update(error=str(refused), hazards=refused.hazards)
-                except operator_actions.JobIsRunning as refused:
-                    self.answers[key].update(error=str(refused), running=refused.run_id)
-                except ActionRefused as refused:
-                    self.answers[key]["error"] = str(refused)
+                self.answers[key] = msgspec.to_builtins(self._respond(name, given[key]))
 
-    def _respond(self, action: Any) -> dict[str, Any]:
-        response: dict[str, Any] = {"ok": True, "message": self._apply(action)}
-        if action.get("action") == "check_volume_move":
-            actions, target = self._volume_actions(), str(action["node"])
-            response["volumes"] = actions.check_move(str(action["volume"]), target)
-            response["has_room"] = actions.has_room(response["volumes"], target)
-        return response
+    def _respond(self, name: object, document: Mapping[str, Any]) -> ActionResult:
+        try:
+            if not isinstance(name, str):
+                raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
+            if name == CLUSTER:
+                return self._apply_to_cluster(document)
+            return ActionResult(message=self._apply_to_role(name, document))
+        except operator_actions.HazardsNotAccepted as refused:
+            return ActionResult(ok=False, error=str(refused), hazards=refused.hazards)
+        except operator_actions.JobIsRunning as refused:
+            return ActionResult(ok=False, error=str(refused), running=refused.run_id)
+        except ActionRefused as refused:
+            return ActionResult(ok=False, error=str(refused))
 
-    def _apply(self, action: Any) -> str:
-        if not isinstance(action, Mapping) or not isinstance(action.get("role"), str):
-            raise ActionRefused('an action is an object such as {"role": "site", "action": "restart"}')
-        name, by = action["role"], f" (by {action['by']})" if action.get("by") else ""
-        known = self.rounds.get(name) or self.removed.get(name)
-        if known is not None and (earlier := receipts.earlier_response(known.state, action)) is not None:
-            return earlier
-        if name == CLUSTER and action.get("action") in (*volume_actions.ACTIONS, *volume_operations.ACTIONS):
-            if not self.majority:
-                raise ActionRefused("this side of the partition has no majority; nothing is decided here")
-            text = self._apply_to_volume(action)
-            if action["action"] in ("check_volume_move", "renew_volume_lock"):
-                return text  # not worth a line in the change log
-        elif name == CLUSTER and action.get("action") == ALLOW_DOMAIN:
+    def _apply_to_cluster(self, document: Mapping[str, Any]) -> ActionResult:
+        action = read_cluster_action(document)
+        if isinstance(action, cluster_actions.AllowDomain):
             text = operator_actions.allow_domain(self.cluster, action, self.now)
-        elif name == CLUSTER:
+        elif isinstance(action, cluster_actions.NodeAction):
             text = NodeActions(self.cluster, self.nodes, self.document.get("outsiders", {}), self.now).apply(action)
         else:
-            text = self._apply_to_role(name, action)
-        self.changes.append(f"{name}: {text}{by}")
-        return text
+            text = self._apply_to_volume(action)
+        if isinstance(action, cluster_actions.CheckVolumeMove):
+            volumes = self._volume_actions().check_move(action.volume, action.node)
+            has_room = self._volume_actions().has_room(volumes, action.node)
+            return ActionResult(message=text, volumes=volumes, has_room=has_room)
+        if not isinstance(action, cluster_actions.RenewVolumeLock):
+            self._log_action(action, text)
+        return ActionResult(message=text)
 
-    def _apply_to_role(self, name: str, action: Mapping[str, Any]) -> str:
+    def _apply_to_role(self, name: str, document: Mapping[str, Any]) -> str:
+        role = self.rounds.get(name) or self.removed.get(name)
+        if role is not None and (earlier := receipts.earlier_response(role.state, document)) is not None:
+            return earlier
         if name in self.parts:
             raise ActionRefused(f"`{name}`: {self.parts[name].role['info'].get('error', 'it was removed')}")
         if name not in self.rounds:
@@ -345,20 +343,29 @@ class _Round:
         role = self.rounds[name]
         if not self.majority and role.declaration.in_minority == "keep":
             raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+        action = read_role_action(document)
         text = operator_actions.apply(role, action)
-        receipts.record_response(role.state, action, text)
+        receipts.record_response(role.state, document, text)
         if role.state.removed is not None:
             role.state.clock_shift_ms = self.cluster.clock_shift_ms
             self._list_as_removed(self.rounds.pop(name))
             auto_update.link_partners(self.rounds)
+        self._log_action(action, text)
         return text
 
-    def _apply_to_volume(self, action: Mapping[str, Any]) -> str:
-        if action["action"] in volume_operations.ACTIONS:
+    def _apply_to_volume(self, action: cluster_actions.VolumeAction | cluster_actions.OperationAction) -> str:
+        if not self.majority:
+            raise ActionRefused("this side of the partition has no majority; nothing is decided here")
+        if isinstance(action, cluster_actions.OperationAction):
             return volume_operations.apply(self._coordinator(), action, self.rounds.values())
-        if action["action"] not in ("renew_volume_lock", "unlock_volume"):  # an operation waits for an earlier lock
-            volume_operations.require_idle([str(action.get("volume"))], self.cluster.volume_operations)
+        # An operation waits for an earlier lock, so its holder must be able to finish.
+        if not isinstance(action, cluster_actions.RenewVolumeLock | cluster_actions.UnlockVolume):
+            volume_operations.require_idle([action.volume], self.cluster.volume_operations)
         return self._volume_actions().apply(action)
+
+    def _log_action(self, action: Action, text: str) -> None:
+        author = f" (by {action.by})" if action.by else ""
+        self.changes.append(f"{action.role}: {text}{author}")
 
     def _coordinator(self) -> Coordinator:
         epoch = self.document.get("epoch", 0)
@@ -536,7 +543,7 @@ class _Round:
             if part.images and part.role.get("sandbox"):
                 images[part.role["sandbox"]] |= set(part.images)
         busy = self.allocator.busy_hosts()
-        operator_actions.update_node_modes(self.cluster, busy, self.now, self._say)
+        update_node_modes(self.cluster, busy, self.now, self._say)
         for mode in self.cluster.modes.values():
             if mode.until_ts is not None:
                 self.wake(mode.until_ts)

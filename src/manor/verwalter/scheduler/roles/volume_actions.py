@@ -4,31 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Final
 
+from manor.model import cluster_actions as actions
 from manor.model.rules.nodes import Node
 from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
-from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
 from manor.verwalter.scheduler.roles.volume_facts import owners_of, role_facts
-from manor.volumes.coordinator import LEASE_MS as LEASE_MS
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy.actions import PinActions, VolumeActionRefused
-
-ACTIONS: Final = (
-    "check_volume_move",
-    "lock_volume",
-    "renew_volume_lock",
-    "unlock_volume",
-    "forget_volume",
-    "promote_volume",
-    "note_volume_save",
-    "pin_volume",
-    "pin_volume_for_dump",
-    "move_replicated_volume",
-    "abandon_replicated_volume",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,10 +24,10 @@ class VolumeActions:
     now: int
     deleted: dict[str, int] = field(default_factory=dict)
 
-    def apply(self, action: Action) -> str:
+    def apply(self, action: actions.VolumeAction) -> str:
         """Apply an action on a volume. Raises ActionRefused."""
         try:
-            return self._policy([str(action.get("volume"))]).apply(action)
+            return _dispatch(self._policy([action.volume]), action)
         except VolumeActionRefused as error:
             raise ActionRefused(str(error)) from error
 
@@ -68,3 +53,37 @@ class VolumeActions:
         roles = [role_facts(role) for role in rounds]
         in_use = volumes_in_use_by_commands(rounds, self.pins)
         return PinActions(self.pins, roles, in_use, self.nodes, self.now, self.deleted)
+
+
+def _dispatch(policy: PinActions, action: actions.VolumeAction) -> str:
+    key = action.volume
+    match action:
+        case actions.PromoteVolume():
+            return policy.promote(key, action.node)
+        case actions.PinVolume():
+            return policy.pin(key, action.node)
+        case actions.PinVolumeForDump():
+            return policy.pin_for_dump(key, action.node)
+        case actions.ForgetVolume() if key in policy.deleted and key not in policy.pins:
+            return f"volume {key} is forgotten"
+    policy.require_access(key, action.id, action.node)
+    match action:
+        case actions.CheckVolumeMove():
+            # Older clients split this message.
+            return " ".join(policy.check_move(key, action.node))
+        case actions.NoteVolumeSave():
+            return policy.note_save(key, action.place[:200], action.size)
+        case actions.ForgetVolume():
+            return policy.forget(key)
+        case actions.MoveReplicatedVolume():
+            return policy.hand_over(key, action.node)
+        case actions.AbandonReplicatedVolume():
+            return policy.abandon(key)
+        case actions.UnlockVolume():
+            return policy.unlock(key, action.node, is_filled=bool(action.filled))
+        case actions.RenewVolumeLock():
+            return policy.renew_lock(key)
+        case actions.LockVolume():
+            reason = action.reason[:100] or "an operator"
+            return policy.lock(key, action.id, reason, replaces_data=bool(action.replaces_data))
+    raise VolumeActionRefused(f"unknown action `{action.name()}`")

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
+from manor.model.actions import Action, ForceVersion, Revert, Rollback, StartUpdate
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.role_state import Setup, Update
 from manor.model.rules.role import RoleRound
@@ -58,17 +59,16 @@ def hazards_of_revert(role: RoleRound) -> list[VolumeHazard]:
     return list(filter(has_new_data, hazards))
 
 
-def hazards_of_action(role: RoleRound, action: Mapping[str, Any], rollback_target: str | None) -> list[VolumeHazard]:
+def hazards_of_action(role: RoleRound, action: Action, rollback_target: str | None) -> list[VolumeHazard]:
     """Return the hazards of an operator's action, also for the linked roles that would go along."""
-    name = action.get("action")
-    if name not in ("start_update", "force_version", "rollback", "revert"):
+    if not isinstance(action, StartUpdate | ForceVersion | Rollback | Revert):
         return []
-    version = action.get("version") or rollback_target
+    version = None if isinstance(action, Revert) else action.version or rollback_target
     update = role.state.update
     roles = [role, *role.partners]
-    if update is not None and (name == "revert" or version == role.state.slots[update.source].version):
+    if update is not None and (isinstance(action, Revert) or version == role.state.slots[update.source].version):
         return [hazard for member in roles for hazard in hazards_of_revert(member)]
-    if name == "revert" or not isinstance(version, str):
+    if version is None:
         return []
     return [
         hazard for member in roles if version in member.versions.usable for hazard in _hazards_of_jump(member, version)

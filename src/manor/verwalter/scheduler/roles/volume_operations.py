@@ -8,18 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-import msgspec
-
+from manor.model.cluster_actions import OperationAction, StartVolumeOperation
 from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
-from manor.verwalter.scheduler.roles.operator_actions import Action, ActionRefused
+from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.volumes.coordinator import Coordinator
-from manor.volumes.operation import Milestone, Operation, OperationId, Phase, Progress, running_on
+from manor.volumes.operation import Milestone, Operation, Phase, Progress, running_on
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy.copies import held_by, status_of
 
-ACTIONS: Final = ("start_volume_operation", "cancel_volume_operation")
 _WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
 _WHILE_SWITCHING_MS: Final = 250
 
@@ -60,14 +58,11 @@ def require_idle(volumes: Collection[str], operations: Mapping[str, Operation]) 
         raise ActionRefused(operations[id].busy_message)
 
 
-def apply(coordinator: Coordinator, action: Action, roles: Collection[RoleRound] = ()) -> str:
+def apply(coordinator: Coordinator, action: OperationAction, roles: Collection[RoleRound] = ()) -> str:
     """Start or cancel an operation. Either action may arrive twice. Raises ActionRefused."""
-    try:
-        id: str = msgspec.convert(action.get("id"), OperationId)
-        if action["action"] == "start_volume_operation":
-            return _start(coordinator, id, msgspec.convert(action.get("operation"), Operation), roles)
-    except msgspec.ValidationError as error:
-        raise ActionRefused(f"invalid volume operation: {error}") from error
+    id = action.id
+    if isinstance(action, StartVolumeOperation):
+        return _start(coordinator, id, action.operation, roles)
     if id not in coordinator.operations:
         raise ActionRefused(f"unknown volume operation `{id}`")
     if not coordinator.cancel(id):
