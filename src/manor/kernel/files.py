@@ -187,9 +187,12 @@ class _NotEmpty(OSError):
 
 
 def _remove_one(name: str, dir_fd: int | None) -> None:
-    if not stat.S_ISDIR(os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
-        os.unlink(name, dir_fd=dir_fd)
-        return
+    try:
+        return os.unlink(name, dir_fd=dir_fd)
+    except OSError:
+        # Systems differ in the error for a directory.
+        if not stat.S_ISDIR(os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode):
+            raise
     try:
         os.rmdir(name, dir_fd=dir_fd)
     except OSError as error:

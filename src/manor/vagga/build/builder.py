@@ -321,7 +321,7 @@ class Builder:
             state=done.state, below=below,
         )  # fmt: skip
         write_description(place, meta, text)
-        write_json(place / "recipe.json", redact_data(msgspec.to_builtins(done.recipe)))
+        write_json(place / "recipe.json", list(map(_redacted, done.recipe)))
         (place / "timings.log").write_text("".join(done.timings))
         (place / LAST_USE).touch()
         image = order.store.commit(place, meta, order.key_of(version, done.made_from))
@@ -342,7 +342,9 @@ class Builder:
         split = self._done.inherited or len(layers)
         own = layers[split:]
         # lithos reads configs from the topmost layer. They are elsewhere if the base has a symlink at /config.
-        if order.container.layered and (not own or any("config" in layer.entries() for layer in reversed(own))):
+        if order.container.layered and (
+            not own or any(os.path.lexists(layer.diff / "config") for layer in reversed(own))
+        ):
             below = store_shared_layers(order.store, layers[:split], order.ids)
             return write_layer(own, below, root), below
         flatten(merged := merge(layers), root, _NEVER_LINKED)
@@ -383,6 +385,11 @@ class Builder:
             text = str(error) if isinstance(error, ManorError) else describe_os_error(error)
             look = f"; look inside with `vagga _run --step {number - 1} {name} sh`" if number and number > 1 else ""
             raise PreparationError(f"{where}: {text}{look}") from error
+
+
+def _redacted(step: RecipeStep) -> object:
+    """Mask the credentials in a step's URLs. A step with thousands of files has none, and is not searched."""
+    return redact_data(msgspec.to_builtins(step)) if b"://" in msgspec.json.encode(step) else step
 
 
 def _layer_kind(step: Step) -> str:

@@ -35,6 +35,7 @@ NAME_DIGITS: Final = 24
 SYNCED: Final = "synced"
 OPAQUE: Final = "user.overlay.opaque"  # a directory that hides what is below; Documentation/filesystems/overlayfs.rst
 _OVERLAY_PREFIX: Final = "user.overlay."
+_DENSE_BYTES_MAX: Final = 64 * 1024  # the holes of smaller files are not worth a system call
 _FICLONE: Final = 0x40049409  # linux/fs.h
 
 
@@ -119,7 +120,10 @@ def commit_layer(
     # Layers with the same identity can still differ in their id maps and build state.
     handed_on = msgspec.json.encode(state, order="deterministic").decode()
     name = hashlib.sha256("\n".join((identity, *ids, handed_on, *parts)).encode()).hexdigest()[:NAME_DIGITS]
-    size = sum(stored_size(os.lstat(f"{unfinished}/diff/{path}")) for path, entry in entries.items() if entry.size)
+    size = sum(
+        entry.size if entry.size <= _DENSE_BYTES_MAX else stored_size(os.lstat(f"{unfinished}/diff/{path}"))
+        for path, entry in entries.items()
+    )
     meta = LayerMeta(
         identity=identity,
         step=step,
@@ -260,7 +264,7 @@ def flatten(merged: Merged, into: Path, never_linked: tuple[str, ...] = ()) -> N
             if entry.kind == "d":
                 os.mkdir(target, 0o700)
                 directories.append((diff, path, target))
-            elif can_clone or path.startswith(never_linked) or not try_link(sources.find(diff, path), target):
+            elif can_clone or path.startswith(never_linked) or not sources.link(diff, path, target):
                 _copy(sources.find(diff, path), target, copied)
         for diff, path, target in reversed(directories):
             source = sources.find(diff, path)
@@ -276,12 +280,26 @@ class LayerReader:
 
     def find(self, diff: Path, path: str) -> str:
         """Return a path that is valid until the next call."""
+        name = self._enter(diff, path)
+        return f"/proc/self/fd/{self._fd}/{name}"
+
+    def lstat(self, diff: Path, path: str) -> os.stat_result:
+        name = self._enter(diff, path)
+        return os.lstat(name, dir_fd=self._fd)
+
+    def link(self, diff: Path, path: str, target: str) -> bool:
+        """Make a hard link. Returns False if the file cannot have one there."""
+        name = self._enter(diff, path)
+        return try_link(name, target, self._fd)
+
+    def _enter(self, diff: Path, path: str) -> str:
+        """Open a file's directory, and return its name there."""
         parent, _, name = path.rpartition("/")
         if self._parent != (diff, parent):
             self.close()
             self._fd = rooted_paths.open_beneath_no_symlinks(diff, parent or ".", os.O_PATH | os.O_DIRECTORY)
             self._parent = diff, parent
-        return f"/proc/self/fd/{self._fd}/{name}"
+        return name
 
     def close(self) -> None:
         if self._parent is not None:
@@ -289,10 +307,10 @@ class LayerReader:
             self._parent = None
 
 
-def try_link(source: str, target: str) -> bool:
+def try_link(source: str, target: str, source_dir_fd: int | None = None) -> bool:
     """Make a hard link. Returns False if the file cannot have one there."""
     try:
-        os.link(source, target, follow_symlinks=False)
+        os.link(source, target, src_dir_fd=source_dir_fd, follow_symlinks=False)
     except OSError as error:
         if error.errno not in (errno.EXDEV, errno.EMLINK, errno.EPERM):
             raise

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from manor.vagga.image_store.file_index import Entry
-from manor.vagga.image_store.layers import Layer, LayerReader, copy_one, find_layer, try_link
+from manor.vagga.image_store.layers import Layer, LayerReader, copy_one, find_layer
 from manor.vagga.image_store.store import Store, replace_link
 
 
@@ -35,7 +35,7 @@ class UnchangedFiles:
         with contextlib.closing(LayerReader()) as reader:
             for path, entry in wanted.items():
                 try:
-                    if index.get(path) == entry and _is_intact(reader.find(self._previous.diff, path), entry):
+                    if index.get(path) == entry and _is_intact(reader.lstat(self._previous.diff, path), entry):
                         self.entries[path] = entry
                 except OSError:  # it is written again
                     continue
@@ -46,8 +46,8 @@ class UnchangedFiles:
             return
         with contextlib.closing(LayerReader()) as reader:
             for path in self.entries:
-                source = reader.find(self._previous.diff, path)
-                if not try_link(source, f"{diff}/{path}"):
+                if not reader.link(self._previous.diff, path, f"{diff}/{path}"):
+                    source = reader.find(self._previous.diff, path)
                     copy_one(source, f"{diff}/{path}", os.lstat(source))
 
     def offer(self, layer: Layer) -> None:
@@ -55,8 +55,7 @@ class UnchangedFiles:
         replace_link(self._store.steps / self._key, f"../.layers/{layer.directory.name}")
 
 
-def _is_intact(file: str, entry: Entry) -> bool:
+def _is_intact(status: os.stat_result, entry: Entry) -> bool:
     """Return whether a file, which images share, is still as indexed. Its time is clamped, so a write shows."""
-    status = os.lstat(file)
     found = (status.st_mode, f"{status.st_uid}:{status.st_gid}", status.st_size, status.st_mtime_ns)
     return found == (stat.S_IFREG | entry.mode, entry.owner, entry.size, entry.time)
