@@ -255,7 +255,7 @@ def _results(run, episode, role, commands):
         others = [other for other in deployments if other is not one]
         is_last = all(other.ended < one.began for other in others)
         if is_last and "--rollback" in one.words and (target := re.search(r"rolling back to (\S+)", one.output)):
-            version = run.bed.book.role("site")["version"]
+            version = run.bed.book.role_info("site").version
             has_verdict = one.status == 0 or re.search("is over, but|was rolled back|has failed: ", one.output)
             if has_verdict and (one.status == 0) != (version == target[1]):
                 yield one.ended, f"the rollback to {target[1]} exited with {one.status}, but {version} runs"

@@ -15,6 +15,7 @@ from manor.cli import project
 from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.nodes import status
 from manor.cli.services import logs, tunnel
+from manor.compatibility.retired.unused.cli import wrong
 from manor.config.errors import ManorError
 from manor.http.client import Client, Failover, NoConnection
 
@@ -82,7 +83,7 @@ def test_a_node_that_is_off_delays_no_command_much(monkeypatch: pytest.MonkeyPat
     asked: list[tuple[str | None, float]] = []
     slow = {"off"}
 
-    def get(agent: Client, _: str) -> None:
+    def get(agent: Client, *_: object) -> None:
         asked.append((agent.through, agent.answer_within_s))
         if agent.through in slow and (agent.through == "off" or agent.answer_within_s < 20):
             raise NoConnection("no answer")
@@ -120,7 +121,7 @@ def test_status_says_first_what_is_wrong() -> None:
     roles = {"site": {**site, "failed_versions": failed}}
     found = {
         "leader": "a", "nodes": nodes, "roles": roles, "measured": {"load": {"a": 0.5}, "memory": {"a": 0.25}},
-        "wrong": list(status.wrong({"leader": {"hostname": "a"}, "errors": {}}, nodes, roles)),
+        "wrong": list(wrong({"leader": {"hostname": "a"}, "errors": {}}, nodes, roles)),
     }  # fmt: skip
     assert list(status.describe(found)) == [
         "! b is dead",

@@ -14,6 +14,7 @@ from manor.cli.services import exec as manor_exec
 from manor.cli.services import top
 from manor.config.errors import ManorError
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
 from tests.client.responses import decoding
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.machine import BIN, SLEEPER
@@ -38,7 +39,7 @@ def standard_input(file):
 
 def test_a_node_with_a_ready_instance_is_preferred():
     def choose(role, nodes, index):
-        return manor_exec.choose_instances(SCHEDULE, role, "web", nodes, index)
+        return manor_exec.choose_instances(Schedule(SCHEDULE), role, "web", nodes, index)
 
     assert choose("store", ["a", "b"], None) == ("b", ["shop/web-a.0", "shop/web-b.0", "shop/web-b.1"])
     assert choose("store", ["a"], 1) == ("a", ["shop/web-b.1"])

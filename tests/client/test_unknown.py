@@ -6,6 +6,7 @@ import pytest
 
 from manor.client.push import _Push
 from manor.config.errors import ManorError
+from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import take_inventory
@@ -70,4 +71,4 @@ def test_the_copies_of_a_node_without_a_report_are_unknown():
 def test_a_node_without_a_report_may_have_the_sandbox(chosen):
     push = SimpleNamespace(options=SimpleNamespace(sandbox="shop", nodes=chosen))
     with pytest.raises(ManorError, match="no report from b, so it is unknown whether the sandbox `shop` exists"):
-        _Push._targets(push, {"a": {"report": {"sandboxes": {}}}, "b": {"report": None}})
+        _Push._targets(push, {"a": NodeInfo(report=NodeReport(id="1", hostname="a", at=0)), "b": NodeInfo()})

@@ -113,14 +113,14 @@ class Node:
             raise Refused("not found", 404, {})
         return msgspec.convert(msgspec.to_builtins(responses[route]), into)
 
-    def send(self, _method, path, body):
+    def send(self, _method, path, body, into):
         route, _, query = path.partition("?")
         store = self.publish if query != "compare=1" else lambda *given: self.releases.holds("shop", *given)
         try:
             store(route.rpartition("/")[2], body)
         except NameTaken as error:
             raise Refused(str(error), 409, {}) from error
-        return {"nodes": {"node1": "ready"}}
+        return msgspec.convert({"nodes": {"node1": "ready"}}, into)
 
 
 def write_files(directory, files):

@@ -126,7 +126,7 @@ def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_
         stored.holds("shop", "v1", encode_release(earlier | {"project": "a user's own key"}))
 
     class OlderNode:
-        def send(self, method, path, body):
+        def send(self, method, path, body, _into):
             if body != encode_release(earlier):
                 raise Refused("exists with other metadata", 409, {})
 

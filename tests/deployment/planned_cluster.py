@@ -83,7 +83,7 @@ class PlannedCluster:
             raise Refused("not found", 404, {})
         return msgspec.convert(msgspec.to_builtins(responses[route]), into)
 
-    def send(self, _method, path, body):
+    def send(self, _method, path, body, _into):
         assert path.endswith("?compare=1")
         try:
             self._releases.holds("shop", path.removesuffix("?compare=1").rpartition("/")[2], body)

@@ -44,12 +44,12 @@ class World:
         placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
         schedule = Schedule({"roles": {"site": self.site}, "nodes": placed, "state": self.state})
         schedule["network"] = {"ingress": self.routes}
-        nodes = describe_nodes(self.nodes, schedule, ["sandboxes"])  # as the monitor does
-        instances = list_instances(schedule, nodes)
+        nodes = describe_nodes(self.nodes, Schedule(schedule), ["sandboxes"])  # as the monitor does
+        instances = list_instances(Schedule(schedule), nodes)
         self.history = observe(self.history, instances, self.now, self.now)
-        self.roles = describe_roles(schedule, nodes, instances)
+        self.roles = describe_roles(Schedule(schedule), nodes, instances)
         snapshot = HealthSnapshot(
-            now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=schedule,
+            now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=Schedule(schedule),
             from_leader=self.status["leader"] == {"hostname": "n1"}, roles=self.roles, instances=instances,
             history=self.history, usage=self.usage, clock_offsets_ms=self.offsets,
             certificates=[CertificateInfo(**self.certificate)], written_copies=find_written_copies(self.nodes),

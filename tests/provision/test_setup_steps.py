@@ -29,6 +29,7 @@ from manor.provision.packages import Package
 from manor.provision.remote import RemoteFailed
 from manor.provision.setup import next_step
 from manor.provision.ssh_nodes import SshNodes
+from tests.client.responses import decoding
 
 GOOD = {
     "system": "debian 12", "systemd": "yes", "architecture": "amd64", "python": "3.11.2-1+b1", "free_mib": "9000",
@@ -142,7 +143,11 @@ def test_a_host_stays_in_the_list_until_its_cluster_has_forgotten_it(
     with pytest.raises(NoConnection):
         membership.remove_node(cluster, "web2", LinesDisplay())
     assert cluster.file.hosts == hosts
-    monkeypatch.setattr(Cluster, "any_agent", lambda *_: SimpleNamespace(get=lambda _: {"web1": {}}))
+    monkeypatch.setattr(
+        Cluster,
+        "any_agent",
+        lambda *_: SimpleNamespace(get=decoding(lambda path: {"peers": []} if path == "/v1/peers" else {"web1": {}})),
+    )
     membership.remove_node(cluster, "web2", LinesDisplay())
     assert cluster.file.hosts == hosts[:1]
 

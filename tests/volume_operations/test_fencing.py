@@ -21,6 +21,7 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.actions import ActionResult
+from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
@@ -129,7 +130,7 @@ def restore(nodes, hand_over, patch):
 
 
 def forget(nodes, hand_over, patch, third="alive"):
-    cluster = view_of(view(old="dead", new="alive", third=third).nodes, nodes.schedule())
+    cluster = view_of(view(old="dead", new="alive", third=third).nodes, Schedule(nodes.schedule()))
     patch(Cluster, "any_agent", lambda _: None)
     patch(removal, "read_view", lambda _: cluster)
     patch(removal, "VolumeAccess", lambda *_: nodes)
@@ -332,7 +333,7 @@ def test_a_node_that_is_gone_is_forgotten(tmp_path, monkeypatch, ssh, third):
 @pytest.mark.parametrize("abandons", [False, True])
 def test_removing_a_node_that_is_cut_off_names_a_way_that_forgetting_would_not_refuse(tmp_path, capsys, abandons):
     nodes = Nodes(tmp_path)
-    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, nodes.schedule())
+    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, Schedule(nodes.schedule()))
     command = removal.NodeRemoval(SimpleNamespace(remote=lambda _: nodes.login), LinesDisplay(), True, abandons)
     with contextlib.nullcontext() if abandons else pytest.raises(ManorError, match="remove old --abandon-volumes`"):
         command._inspect_before_removal(SimpleNamespace(name="old"), cluster)

@@ -6,11 +6,10 @@ import msgspec
 import pytest
 
 from manor.cli.nodes import start, status
-from manor.client.snapshot import ScheduleResponse
 from manor.model.health.node_checks import _liveness
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Status
-from manor.model.schedule_parts import Schedule
+from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.volume_operations.evidence import ClusterKnowledge, Contact, Evidence, _without_leader
 from manor.volume_operations.start_plan import plan_start
 from manor.volumes.inspection import InspectedInstance, Inspection

@@ -65,7 +65,7 @@ def load_if_deployed(node: Node, key: str) -> None:
         target, failure = node.target(key), node.status(key).load_failure
         if target.path.exists() or not target.daemons():
             return
-        setup = hashlib.sha256(msgspec.json.encode([target.daemons(), target.declared("backup_restores")])).hexdigest()
+        setup = hashlib.sha256(msgspec.json.encode([target.daemons(), target.restore_command])).hexdigest()
         if failure is not None and failure.setup == setup and not has_passed(RETRY_AFTER_MS, failure.time, now_ms()):
             return
         if not isolated.services_writing(target):  # the image is still on its way

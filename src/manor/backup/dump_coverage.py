@@ -48,7 +48,7 @@ def has_more_than_a_database(target: Target) -> bool:
 
 def _is_own_export(target: Target) -> bool:
     """Return whether an application writes and reads the dump, and so decides what belongs in it."""
-    command = " ".join((target.declared("backup_commands") or {}).get("command", ()))
+    command = " ".join(target.backup_command.command) if target.backup_command else ""
     return _has_restore_command(target) and not _DATABASE_TOOL.search(command)
 
 
@@ -141,7 +141,7 @@ def _removal_of(path: str) -> BackupFailed:
 
 
 def _has_restore_command(target: Target) -> bool:
-    return bool((target.declared("backup_restores") or {}).get("command"))
+    return bool(target.restore_command.command)
 
 
 def _count_databases(data_directory: Path) -> int:

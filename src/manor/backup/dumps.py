@@ -32,18 +32,16 @@ LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # 
 
 def by_declared_command(target: Target) -> Capture | None:
     """Return the capture by the volume's `command`, or None if it has none that a service of the volume could run."""
-    if (job := target.declared("backup_commands")) is None:
+    if (job := target.backup_command) is None:
         return None
-    daemons = (target.declared("backup_restores") or {}).get("daemons")  # an older leader leaves it out
+    daemons = target.restore_command.daemons
     if daemons and daemons[0] not in target.daemons():
         return None
-    name = f"{target.sandbox}/{job['instance']}"
+    name = f"{target.sandbox}/{job.instance}"
     running = (record for record in inside.containers_using(target) if record.state == "running")
     if (container := next((record for record in running if record.name == name), None)) is None:
         raise BackupFailed("method", f"{name} is not running, so the backup command cannot; see `manor ps`")
-    return Capture(
-        "command", _daemon_of(target, container), lambda sink: _dump(target, container, job["command"], sink)
-    )
+    return Capture("command", _daemon_of(target, container), lambda sink: _dump(target, container, job.command, sink))
 
 
 def by_own_program(target: Target, servers: Mapping[str, Server], reason: BackupFailed) -> Capture:
@@ -91,8 +89,8 @@ def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[byte
 def feed(target: Target, restored: Restored) -> None:
     """Turn `restored.dump` into the content of `restored.data`. Raises ManorError, OSError."""
     assert restored.dump is not None
-    dump, declared = restored.dump, target.declared("backup_restores") or {}
-    service = _find_service(target, [restored.service, *declared.get("daemons", ())])
+    dump, declared = restored.dump, target.restore_command
+    service = _find_service(target, [restored.service, *declared.daemons])
     require_complete(dump)
     volumes = restored.data.with_name("volumes")
     volume, log = volumes / target.name, restored.data.with_name("feed.log")
@@ -105,7 +103,7 @@ def feed(target: Target, restored: Restored) -> None:
     def load(container: Record) -> None:
         servers = list(_wait_until_serving(target, container, volume).values())
         server = servers[0] if len(servers) == 1 else None
-        command = declared.get("command") or ()
+        command = declared.command or ()
         run_load = partial(Loader(target, container, server, dump, log).load, command)
         if is_sqlite_dump(read_head(dump)) or "sqlite" in " ".join(command):
             load_into_empty(volume, restored.data.with_name("aside"), run_load)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from manor.http.client import Client, ClientError
-from manor.model.schedule import found_at
+from manor.model.responses import Status
 from manor.trust.requests import sign_as_this_machine
 
 
@@ -13,8 +13,7 @@ def is_cut_off() -> bool:
     if signer is None:
         return False
     try:
-        status = Client("127.0.0.1", signer=signer).get("/v1/status")
+        status = Client("127.0.0.1", signer=signer).get("/v1/status", Status)
     except ClientError as error:
         return isinstance(error.__cause__, ConnectionRefusedError | TimeoutError)
-    is_following = found_at(status, "leader") and found_at(status, "schedule_id")
-    return not is_following or found_at(status, "partition", "majority") is False
+    return not (status.leader and status.schedule_id and status.partition.majority)

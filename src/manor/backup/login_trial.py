@@ -16,6 +16,7 @@ from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master, sandbox_of
 from manor.lithos.validation.secrets import BadSecret, decrypt_texts, sandbox_keys
+from manor.model.schedule_parts import Schedule
 from manor.shell import shell_command, shell_script
 from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 from manor.volumes.engines import LOGIN_VARIABLES
@@ -32,7 +33,7 @@ def try_logins(master: Path, trial: LoginTrial) -> RefusedLogins:
         wanted = decrypt_texts(trial.variables, keys)
     except BadSecret as error:
         raise ManorError(str(error)) from None
-    target = Target(trial.sandbox, "", Path(), {}, master)
+    target = Target(trial.sandbox, "", Path(), Schedule(), master)
     containers = [record for record in RecordStore(places.records).read_all()[0] if record.name in trial.instances]
     for container in containers:
         for server in _SCRIPTS:

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
 import msgspec
 
@@ -14,7 +14,7 @@ from manor.config.errors import ManorError
 from manor.delivery.project_section import MountRecord
 from manor.model.backup_status import BackupFailure, FailureCause
 from manor.model.role_state import Setup
-from manor.model.schedule import found_at
+from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, Schedule
 from manor.volumes.pin import RestorePoint
 from manor.volumes.pin import excluded_volumes as excluded_volumes
 
@@ -169,37 +169,39 @@ class Target:
     sandbox: str
     name: str
     path: Path
-    schedule: Mapping[str, Any]
+    schedule: Schedule
     master: Path
 
-    def _roles(self) -> dict[str, Any]:
-        roles = self.schedule.get("roles") or {}
-        return {name: role for name, role in roles.items() if role.get("sandbox") == self.sandbox}
+    def _roles(self) -> dict[str, RolePart]:
+        return {name: role for name, role in self.schedule.roles.items() if role.sandbox == self.sandbox}
 
-    def declared(self, field: str) -> Mapping[str, Any] | None:
-        """Return the volume's entry in a field of its role."""
-        return next(
-            (role[field][self.name] for role in self._roles().values() if self.name in role.get(field, ())), None
-        )
+    @property
+    def backup_command(self) -> BackupCommand | None:
+        """The declared command that dumps the volume, if an instance can run it."""
+        return next(filter(None, (role.backup_commands.get(self.name) for role in self._roles().values())), None)
+
+    @property
+    def restore_command(self) -> RestoreCommand:
+        """How a dump is loaded. It is empty if none is declared, or the leader is too old to tell."""
+        declared = (role.backup_restores.get(self.name) for role in self._roles().values())
+        return next(filter(None, declared), RestoreCommand())
 
     def daemons(self) -> dict[str, Setup]:
         """Return the deployed daemons that mount the volume, on any node, or else those that an update adds."""
         current: dict[str, Setup] = {}
         incoming: dict[str, Setup] = {}
         for role in self._roles():
-            state = found_at(self.schedule, "state", role)
-            for slot in ("a", "b"):
-                daemons = msgspec.convert(found_at(state, "slots", slot, "daemons") or {}, dict[str, Setup])
-                found = current if slot == (found_at(state, "slot") or "a") else incoming
-                found |= {
-                    name: one for name, one in daemons.items() if self.name in (*one.volumes, *one.shipped_volumes)
-                }
+            active = self.schedule.partial_state_of(role).slot
+            for slot_name, slot in self.schedule.slots_of(role).items():
+                found = current if slot_name == active else incoming
+                for name, setup in slot.daemons.items():
+                    if self.name in (*setup.volumes, *setup.shipped_volumes):
+                        found[name] = setup
         return current or incoming
 
     def database_daemons(self) -> set[str]:
         """Return the daemons that a node has seen run a database server on the volume."""
-        found = [found_at(self.schedule, "state", role, "databases") or {} for role in self._roles()]
-        reported = msgspec.convert(found, list[dict[str, str]])
+        reported = [self.schedule.partial_state_of(role).databases for role in self._roles()]
         return {daemon for volumes in reported for daemon, volume in volumes.items() if volume == self.name}
 
 

@@ -27,10 +27,8 @@ from manor.backup.volume_mount import mount_privately
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import release_of_data
 from manor.volumes.disk.volume import Volume
-from manor.volumes.pin import read_pins
 from manor.volumes.presence import require_current
 
 
@@ -84,7 +82,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
     key = f"{target.sandbox}/{target.name}"
     status = node.status(key)
     config = node.config()
-    pin = read_pins(target.schedule).get(key)
+    pin = target.schedule.pins.get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
     if not target.path.exists():
@@ -106,7 +104,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         generation=0 if pin is None else pin.generation,
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
-        release=release_of_data(Schedule(target.schedule), key),
+        release=release_of_data(target.schedule, key),
         logins=deployed.digest,
         login=deployed.postgres_user,
     )
@@ -219,7 +217,7 @@ def apply_retention(node: Node, key: str) -> bool:
     restic = node.restic()
     status = node.status(key)
     protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
-    unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, read_pins(node.schedule()), config.keep)
+    unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, node.schedule().pins, config.keep)
     expired = sorted(id for id in unwanted if not id.startswith(protected))
     if expired:
         restic.run_unlocking(["forget", *expired])

@@ -8,8 +8,10 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
+
+import msgspec
 
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client, NotAuthorised
@@ -20,6 +22,25 @@ DEFAULT_URL: Final = f"http://127.0.0.1:{PORT}"
 DEFAULT_TOKEN_FILE: Final = "~/.config/manor/token"
 FORM: Final = {"Content-Type": "application/x-www-form-urlencoded"}
 BARS: Final = "▁▂▃▄▅▆▇█"
+
+T = TypeVar("T")
+
+
+class _Status(msgspec.Struct):
+    id: str
+
+
+class _PrometheusResponse(msgspec.Struct):
+    data: Any
+    warnings: list[str] = []
+    infos: list[str] = []
+
+
+def decode_response(document: object, into: type[T]) -> T:
+    try:
+        return msgspec.convert(document, into)
+    except msgspec.ValidationError as error:
+        raise ManorError(f"not a response from a cantal agent: {error}") from error
 
 
 class Agent:
@@ -44,21 +65,23 @@ class Agent:
     def set_timeout(self, seconds: float) -> None:
         self._client = replace(self._client, answer_within_s=seconds)
 
-    def get(self, path: str) -> Any:
-        return self._client.get(path)
+    def get(self, path: str) -> object:
+        """Return the whole response, which `--json` prints. Read it with `decode_response`."""
+        return self._client.get(path, object)
 
-    def send(self, method: str, path: str, body: Any = None) -> Any:
+    def send(self, method: str, path: str, body: Any = None) -> object:
         """Request a change. Without a token, a user who can read the cluster key (root) signs with that."""
         try:
-            return self._client.send(method, path, body)
+            return self._client.send(method, path, body, object)
         except NotAuthorised:
             from manor.trust.keys import CLUSTER_KEY_FILE
             from manor.trust.requests import sign_as_this_machine
 
-            signer = sign_as_this_machine(CLUSTER_KEY_FILE, purpose="peer", node_id=self.get("/v1/status")["id"])
+            node_id = self._client.get("/v1/status", _Status).id
+            signer = sign_as_this_machine(CLUSTER_KEY_FILE, purpose="peer", node_id=node_id)
             if signer is None or self._client.token is not None:
                 raise
-            return replace(self._client, signer=signer).send(method, path, body)
+            return replace(self._client, signer=signer).send(method, path, body, object)
 
     def has_shown(self, document: Any) -> bool:
         """Print the raw document and return True if `--json` was given."""
@@ -72,13 +95,13 @@ class Agent:
         answer = self._client.ask("POST", f"/api/v1/{path}", form, headers=FORM)
         if "error" in answer.problem:
             self._client.check("POST", f"/api/v1/{path}", answer)
-        document = self._client.decoded("POST", path, answer)
-        for text in (*document.get("warnings", ()), *document.get("infos", ())):
+        response = self._client.decoded("POST", path, answer, _PrometheusResponse)
+        for text in (*response.warnings, *response.infos):
             print(f"cantal: {text}", file=sys.stderr)
         if self._as_json:
             sys.stdout.write(answer.body.decode() + "\n")
             return None
-        return document["data"]
+        return response.data
 
 
 # -- output formatting -------------------------------------------------------------------------------------------------

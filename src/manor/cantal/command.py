@@ -11,8 +11,18 @@ from datetime import datetime
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from manor import VERSION
-from manor.cantal.cli_client import DEFAULT_TOKEN_FILE, DEFAULT_URL, Agent, format_series, sparkline, table
+from manor.cantal.cli_client import (
+    DEFAULT_TOKEN_FILE,
+    DEFAULT_URL,
+    Agent,
+    decode_response,
+    format_series,
+    sparkline,
+    table,
+)
 from manor.config.errors import ManorError
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
@@ -167,17 +177,25 @@ def series(options: argparse.Namespace, agent: Agent) -> int:
     return 0
 
 
+class _Delivery(msgspec.Struct):
+    receiver: str
+    error: str | None = None
+
+
+class _AlertTest(msgspec.Struct):
+    ok: bool
+    receivers: list[_Delivery]
+
+
 def alerts(options: argparse.Namespace, agent: Agent) -> int:
     if options.action == "test":
         agent.set_timeout(TEST_ALERT_WITHIN_S)
-        outcome = agent.send("POST", "/v1/alerts/test", {})
-        if not agent.has_shown(outcome):
-            print(
-                table(
-                    ["RECEIVER", "RESULT"], [[one["receiver"], one["error"] or "sent"] for one in outcome["receivers"]]
-                )
-            )
-        return 0 if outcome["ok"] else 1
+        document = agent.send("POST", "/v1/alerts/test", {})
+        outcome = decode_response(document, _AlertTest)
+        if not agent.has_shown(document):
+            results = [[delivery.receiver, delivery.error or "sent"] for delivery in outcome.receivers]
+            print(table(["RECEIVER", "RESULT"], results))
+        return 0 if outcome.ok else 1
     data = agent.prometheus("alerts", [])
     if data is None:
         return 0
@@ -194,34 +212,39 @@ def alerts(options: argparse.Namespace, agent: Agent) -> int:
 
 
 def peers(options: argparse.Namespace, agent: Agent) -> int:
+    from manor.cantal.query_client import PeersAnswer  # it imports asyncio
+
     document = agent.get("/v1/peers")
+    listing = decode_response(document, PeersAnswer)
     if options.leave or options.forget:
-        ids = [document["id"]] if options.leave else [p["id"] for p in document["peers"] if p["name"] == options.forget]
+        ids = [listing.id] if options.leave else [peer.id for peer in listing.peers if peer.name == options.forget]
         if len(ids) != 1:
             raise ManorError(f"{len(ids) or 'no'} nodes are called `{options.forget}`; `cantal peers` lists them")
         agent.send("DELETE", f"/v1/peers/{ids[0]}")
         return 0
     if agent.has_shown(document):
         return 0
-    now = document["now"]
+    now = listing.now
     rows = [
         [
-            peer["name"],
-            peer["addresses"][0] if peer["addresses"] else "-",
-            f"{peer['state']} {_span(now - peer['state_since'])}",
-            "-" if peer["last_heard"] is None else f"{_span(now - peer['last_heard'])} ago",
-            "-" if peer["roundtrip"] is None else f"{peer['roundtrip']:.1f} ms",
-            ", ".join(peer["unreachable_from"]),
+            peer.name,
+            peer.addresses[0] if peer.addresses else "-",
+            f"{peer.state} {_span(now - peer.state_since)}",
+            "-" if peer.last_heard is None else f"{_span(now - peer.last_heard)} ago",
+            "-" if peer.roundtrip is None else f"{peer.roundtrip:.1f} ms",
+            ", ".join(peer.unreachable_from),
         ]
-        for peer in sorted(document["peers"], key=lambda peer: str(peer["name"]))
+        for peer in sorted(listing.peers, key=lambda peer: peer.name)
     ]
     print(table(["NAME", "ADDRESS", "STATE", "LAST HEARD", "ROUND-TRIP", "UNREACHABLE FROM"], rows))
     return 0
 
 
 def join(options: argparse.Namespace, agent: Agent) -> int:
-    answer = agent.send("POST", "/v1/join", {"address": options.address, "wait": round(options.wait * 1000)})
-    if not agent.has_shown(answer) and answer.get("state") == "unanswered":
+    from manor.cantal.query_client import Joined
+
+    document = agent.send("POST", "/v1/join", {"address": options.address, "wait": round(options.wait * 1000)})
+    if not agent.has_shown(document) and decode_response(document, Joined).state == "unanswered":
         raise ManorError(
             f"{options.address} did not respond within {format_duration(options.wait)}; the agent keeps retrying"
         )

@@ -22,7 +22,9 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
-from manor.cantal.cli_client import Agent, sparkline, table
+import msgspec
+
+from manor.cantal.cli_client import Agent, decode_response, sparkline, table
 
 EVERY_S: Final = 2.0
 FIRST_LOOK_S: Final = 1.0
@@ -112,6 +114,19 @@ def fetch_rows(options: argparse.Namespace, agent: Agent) -> dict[Key, Row]:
     return rows
 
 
+class _Process(msgspec.Struct):
+    pid: int
+    started: float
+    name: str
+    cpu_seconds: float
+    rss: float
+
+
+class _ProcessList(msgspec.Struct):
+    now: float
+    processes: list[_Process]
+
+
 class NodeProcesses:
     """One node's rows, from its process table. CPU usage is measured between two polls."""
 
@@ -119,25 +134,25 @@ class NodeProcesses:
         self._path = f"/v1/processes?node={quote(node)}"
         self._node = node
         self._agent = agent
-        self._before: dict[str, Any] | None = None
+        self._before: _ProcessList | None = None
 
     def __call__(self) -> dict[Key, Row]:
         document = self._agent.get(self._path)
         if self._agent.has_shown(document):
             return {}
         if self._before is None:
-            self._before = document
+            self._before = decode_response(document, _ProcessList)
             time.sleep(FIRST_LOOK_S)
             document = self._agent.get(self._path)
-        seconds = max(document["now"] - self._before["now"], 1) / 1000
-        used = {(one["pid"], one["started"]): one["cpu_seconds"] for one in self._before["processes"]}
-        self._before = document
+        listing = decode_response(document, _ProcessList)
+        seconds = max(listing.now - self._before.now, 1) / 1000
+        used = {(process.pid, process.started): process.cpu_seconds for process in self._before.processes}
+        self._before = listing
         rows = {}
-        for one in document["processes"]:
-            now = one["cpu_seconds"]
-            cpu = (now - used.get((one["pid"], one["started"]), now)) / seconds * 100
-            numbers = {"cpu": cpu, "memory": float(one["rss"])}
-            rows[self._node, str(one["pid"])] = Row(self._node, f"{one['name']} {one['pid']}", numbers)
+        for process in listing.processes:
+            used_before = used.get((process.pid, process.started), process.cpu_seconds)
+            numbers = {"cpu": (process.cpu_seconds - used_before) / seconds * 100, "memory": process.rss}
+            rows[self._node, str(process.pid)] = Row(self._node, f"{process.name} {process.pid}", numbers)
         return rows
 
 

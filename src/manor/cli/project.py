@@ -18,6 +18,7 @@ from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
 from manor.deployment.manifest import FILE as FILE
 from manor.deployment.manifest import ProjectRole as ProjectRole
+from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule
 
 if TYPE_CHECKING:
@@ -71,7 +72,7 @@ def _default_if_named(name: str) -> Cluster | None:
     """Return the default cluster if it calls itself `name`, so that `--cluster NAME` works without `manor setup`."""
     try:
         cluster = choose_cluster(None)
-        is_named = cluster.name not in kept() and cluster.any_agent().get("/v1/status")["cluster"] == name
+        is_named = cluster.name not in kept() and cluster.any_agent().get("/v1/status", Status).cluster == name
     except ManorError:  # the caller reports the unknown name
         return None
     return cluster if is_named else None

@@ -58,7 +58,7 @@ class Connection:
         """Return a response that is neither older than MAX_AGE_S, nor than this connection's last change or wait."""
         expires_at, response = self._responses.get((path, into), (-math.inf, None))
         if now() >= expires_at:
-            response = self._retry(lambda: self.agent.get(path) if into is Any else self.agent.get(path, into))
+            response = self._retry(lambda: self.agent.get(path, into))
             self._responses[path, into] = now() + MAX_AGE_S, response
         return response
 

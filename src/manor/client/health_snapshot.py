@@ -6,14 +6,33 @@ import time
 from collections.abc import Mapping
 from urllib.parse import urlencode
 
-from manor.client.snapshot import ScheduleResponse
+import msgspec
+
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health.instance_history import observe
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import QUERIES, Usage
 from manor.model.responses import NodeInfo, Status
-from manor.model.schedule_parts import Schedule
+from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.model.views.listings import describe_roles, list_instances
+
+
+class _Sample(msgspec.Struct):
+    metric: dict[str, str]
+    value: tuple[float, str]
+
+
+class _Vector(msgspec.Struct):
+    result: list[_Sample]
+
+
+class _MissingNode(msgspec.Struct):
+    name: str
+
+
+class _QueryResponse(msgspec.Struct):
+    data: _Vector
+    missing: list[_MissingNode] = []
 
 
 def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usage:
@@ -22,12 +41,13 @@ def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usag
     for name, query in queries.items():
         path = "/cantal/api/v1/query"
         try:
-            response = agent.decoded("GET", path, agent.ask("GET", f"{path}?{urlencode({'query': query})}"))
-            samples = [(sample["metric"], float(sample["value"][1])) for sample in response["data"]["result"]]
-        except (ClientError, KeyError, TypeError) as error:
+            answer = agent.ask("GET", f"{path}?{urlencode({'query': query})}")
+            response = agent.decoded("GET", path, answer, _QueryResponse)
+        except ClientError as error:
             usage.error = str(error)
             break
-        usage.add(name, samples, (node["name"] for node in response.get("missing", ())))
+        samples = [(sample.metric, float(sample.value[1])) for sample in response.data.result]
+        usage.add(name, samples, (node.name for node in response.missing))
     return usage
 
 

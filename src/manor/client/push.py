@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -35,12 +35,13 @@ from manor.delivery.names import check_image_name, check_role_version, check_san
 from manor.delivery.packs import write_packs
 from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.delivery.progress import Display, say_detail, say_once
-from manor.delivery.releases import encode_release, read_release
+from manor.delivery.releases import Publication, encode_release, read_release
 from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
 from manor.delivery.times import format_times
 from manor.delivery.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
 from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.model.responses import NodeInfo, Status
 
 TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
 PARALLEL: Final = 8  # nodes contacted at once
@@ -100,6 +101,13 @@ def _release(options: Options, image: str) -> bytes | None:
     return encode_release(document)
 
 
+T = TypeVar("T")
+
+
+class _Formats(msgspec.Struct):
+    manifest: list[int]
+
+
 class _Interrupted(DeliveryError):
     """The connection broke, or the node has discarded the delivery. `begin` tells where to resume."""
 
@@ -118,7 +126,7 @@ class _Push:
         options, display = self.options, self.display
         nodes = self._nodes_with_reports()
         targets = self._targets(nodes)
-        asked = str(self._request(self.agent, "GET", "/v1/status")["hostname"])
+        asked = self._request(self.agent, "GET", "/v1/status", None, Status).hostname
         if self.manifest.version > 1:
             self._negotiate_format(asked, targets, nodes)
         size = sum(entry.size for entry in self.manifest.objects.values())
@@ -137,28 +145,23 @@ class _Push:
         display.done({"image": self.name, "id": self.manifest.id, "nodes": targets, "failed": missing})
         return 1 if missing and options.wait == "all" else 0
 
-    def _nodes_with_reports(self) -> Mapping[str, Any]:
+    def _nodes_with_reports(self) -> Mapping[str, NodeInfo]:
         """Just after an election, the leader does not yet know which nodes have the sandbox."""
         if not self.options.has_responded:
-            self.agent.get("/v1/health")  # a wrong address is not worth a wait
+            self.agent.get("/v1/health", object)  # a wrong address is not worth a wait
 
-        def reported(waited_s: float) -> Outcome[Mapping[str, Any]]:
-            nodes = self.agent.get("/v1/nodes")
-            due = [name for name, node in nodes.items() if not node["report"] and node.get("state") == "alive"]
+        def reported(waited_s: float) -> Outcome[Mapping[str, NodeInfo]]:
+            nodes = self.agent.get("/v1/nodes", dict[str, NodeInfo])
+            due = [name for name, node in nodes.items() if not node.report and node.state == "alive"]
             return Waiting("a report", due) if due and waited_s < REPORT_ARRIVES_WITHIN_S else Done(nodes)
 
         queried = partial(queried_node, self.agent)
         return poll(reported, within_s=math.inf, say=self.display.say, every_s=FAST_POLL_S, queried=queried)
 
-    def _targets(self, nodes: Mapping[str, Any]) -> list[str]:
+    def _targets(self, nodes: Mapping[str, NodeInfo]) -> list[str]:
         sandbox = self.options.sandbox
-        reports = {host: one["report"] or {} for host, one in nodes.items()}
-        having = [
-            host
-            for host, one in reports.items()
-            if one.get("default_sandbox") or sandbox in (one.get("sandboxes") or {})
-        ]
-        unknown = [host for host, report in reports.items() if not report]
+        having = [host for host, node in nodes.items() if node.report and node.report.accepts_images(sandbox)]
+        unknown = [host for host, node in nodes.items() if node.report is None]
         if silent := [host for host in unknown if host in self.options.nodes or not (having or self.options.nodes)]:
             raise ManorError(
                 f"there is no report from {', '.join(silent)}, so it is unknown whether the sandbox `{sandbox}` exists "
@@ -176,16 +179,17 @@ class _Push:
             )
         if self.options.nodes:
             return list(self.options.nodes)
-        off = [host for host in having if nodes[host].get("state") == "dead"]
+        off = [host for host in having if nodes[host].state == "dead"]
         for host in off:
             report_down(self.display, host)
         return [host for host in having if host not in off]
 
-    def _negotiate_format(self, asked: str, targets: Sequence[str], nodes: Mapping[str, Any]) -> None:
+    def _negotiate_format(self, asked: str, targets: Sequence[str], nodes: Mapping[str, NodeInfo]) -> None:
         """Before anything is uploaded, name the nodes that are too old for the manifest."""
         plain = self.manifest.without_attributes()
-        sandboxes = (nodes[host]["report"]["sandboxes"].get(self.options.sandbox) for host in targets)
-        if any(sandbox and sandbox["images"].get(self.name) == plain.id for sandbox in sandboxes):
+        reports = filter(None, (nodes[host].report for host in targets))
+        sandboxes = (report.sandboxes.get(self.options.sandbox) for report in reports)
+        if any(sandbox and sandbox.images.get(self.name) == plain.id for sandbox in sandboxes):
             self.display.say(f"{self.name} is already on the cluster without file owners and modes, and stays so")
             self.manifest = plain
             return
@@ -205,22 +209,22 @@ class _Push:
 
     def _reads_manifest(self, agent: Client, host: str) -> bool:
         try:
-            formats = self._request(agent, "GET", f"/v1/delivery/formats?node={quote(host)}")
+            formats = self._request(agent, "GET", f"/v1/delivery/formats?node={quote(host)}", None, _Formats)
         except Refused as error:
             if (address := error.document.get("address")) and agent is self.agent:  # no cluster key, so no forwarding
                 return self._reads_manifest(agent.at(address), host)
             return error.document.get("error") != "no such path"  # the delivery itself handles unreachable nodes
-        return self.manifest.version in formats["manifest"]
+        return self.manifest.version in formats.manifest
 
     def _agent_at(self, address: str) -> Client:
         port = self.agent.url.rpartition(":")[2].rstrip("/")
-        return self.agent.at(f"[{address}]:{port}" if ":" in str(address) else f"{address}:{port}")
+        return self.agent.at(f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
 
-    def _deliver_to_first(self, asked: str, targets: Sequence[str], nodes: Mapping[str, Any]) -> str:
+    def _deliver_to_first(self, asked: str, targets: Sequence[str], nodes: Mapping[str, NodeInfo]) -> str:
         """Upload to one node and return its name. One whose disk fails is passed over, and fetches the image later."""
         failure = None
         for host in sorted(targets, key=lambda host: host != asked)[:TRIES]:
-            address = nodes[host]["address"] if self.options.way.by_ssh else None  # other shells know nodes by name
+            address = nodes[host].address if self.options.way.by_ssh else None  # other shells know nodes by name
             try:
                 self._deliver(host, None if host == asked else host, address)
             except Refused as error:
@@ -242,7 +246,7 @@ class _Push:
         while True:
             self.display.node(host, "waiting")
             body = {**what, "manifest": self.manifest.text.decode("ascii")}
-            begun = msgspec.convert(self._request(agent, "POST", f"/v1/delivery/begin{query}", body), BegunDelivery)
+            begun = self._request(agent, "POST", f"/v1/delivery/begin{query}", body, BegunDelivery)
             if begun.state == "have":
                 break
             ranges = wanted_ranges(self.manifest, begun)
@@ -253,7 +257,7 @@ class _Push:
                 if ranges and not (begun.batches and self._send_batches(agent, query, ranges, on_percent)):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
-                self._request(agent, "POST", f"/v1/delivery/commit{query}", what | self._commit_fields())
+                self._request(agent, "POST", f"/v1/delivery/commit{query}", what | self._commit_fields(), object)
                 break
             except (Corrupt, _Interrupted, rsync.RsyncFailed) as error:
                 failures += 1
@@ -287,7 +291,7 @@ class _Push:
             raise
         return True
 
-    def _spread(self, others: Sequence[str], nodes: Mapping[str, Any], source: str | None) -> list[str]:
+    def _spread(self, others: Sequence[str], nodes: Mapping[str, NodeInfo], source: str | None) -> list[str]:
         """Get the image to the other nodes, and return those that failed."""
         if self.options.direct:
             return self._send_to_each(others, nodes)
@@ -300,40 +304,41 @@ class _Push:
                 raise
             return self._send_to_each(others, nodes)
 
-    def _send_to_each(self, others: Sequence[str], nodes: Mapping[str, Any]) -> list[str]:
+    def _send_to_each(self, others: Sequence[str], nodes: Mapping[str, NodeInfo]) -> list[str]:
         failed = []
 
-        def one(host: str) -> None:
+        def deliver(host: str) -> None:
             try:
-                self._deliver(host, None, nodes[host]["address"], self._agent_at(nodes[host]["address"]))
+                self._deliver(host, None, nodes[host].address, self._agent_at(nodes[host].address or host))
             except (DeliveryError, ClientError) as error:
                 self.display.node(host, "failed", error=str(error))
                 failed.append(host)
 
         with ThreadPoolExecutor(PARALLEL) as pool:
-            list(pool.map(one, others))
+            list(pool.map(deliver, others))
         return failed
 
     def _publish(self, release: bytes) -> list[str]:
         """Send the release to all nodes, and return those that refused it. Unreachable ones fetch it later."""
         role, version = self.options.role, self.options.version
         path = f"/v1/delivery/runtime/{quote(str(role))}/{quote(str(version))}"
-        return report_publication(f"{role}/{version}", self._request(self.agent, "PUT", path, release), self.display)
+        response = self._request(self.agent, "PUT", path, release, Publication)
+        return report_publication(f"{role}/{version}", response, self.display)
 
-    def _request(self, agent: Client, method: str, path: str, body: Any = None) -> Any:
+    def _request(self, agent: Client, method: str, path: str, body: object, into: type[T]) -> T:
         """Committing a huge image can outlast the client's timeout; the retry then waits for that commit."""
         extra_s = len(self.manifest.entries) * S_PER_FILE
         with _delivery_errors():
             return retry(
-                lambda: agent.send(method, path, body), partial(say_once, self.display), agent, extra_s=extra_s
+                lambda: agent.send(method, path, body, into), partial(say_once, self.display), agent, extra_s=extra_s
             )
 
 
-def report_publication(release: str, response: Mapping[str, Any], display: Display) -> list[str]:
+def report_publication(release: str, response: Publication, display: Display) -> list[str]:
     """Show which nodes have a release, and return those that refused it."""
-    errors = {host: text for host, text in response["nodes"].items() if text != "ready"}
-    say_detail(display, f"{release}: published to {len(response['nodes']) - len(errors)} nodes")
-    for host in response.get("unreachable", ()):
+    errors = {host: text for host, text in response.nodes.items() if text != "ready"}
+    say_detail(display, f"{release}: published to {len(response.nodes) - len(errors)} nodes")
+    for host in response.unreachable:
         del errors[host]
         report_down(display, host)
     for host, text in errors.items():

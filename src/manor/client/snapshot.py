@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import cached_property
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+from typing import Any, Protocol, TypeVar, cast, overload
 from urllib.parse import quote
 
 import msgspec
@@ -18,11 +18,8 @@ from manor.client.wait import Unknown, retry
 from manor.http.client import Client, Refused
 from manor.model.responses import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
 from manor.model.rules.majority import describe_lost_majority
-from manor.model.schedule_parts import Schedule
+from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.model.views.services import ClusterServices
-
-if TYPE_CHECKING:
-    from manor.client.connection import Connection
 
 T = TypeVar("T")
 
@@ -31,19 +28,13 @@ class NoLeader(Unknown):
     """The node that responds has no leader, so what it knows may be out of date."""
 
 
-class ScheduleResponse(msgspec.Struct, frozen=True, dict=True):
-    """What commands read of `/v1/schedule`."""
+class _Agent(Protocol):
+    """A client or a connection."""
 
-    data: dict[str, Any] = {}
-    epoch: int = 0
-    timestamp: int = 0
-
-    @cached_property
-    def schedule(self) -> Schedule:
-        return Schedule(self.data)
+    def get(self, path: str, into: type[T]) -> T: ...
 
 
-def fetch_schedule(agent: Client | Connection) -> Schedule:
+def fetch_schedule(agent: _Agent) -> Schedule:
     """Return the node's schedule. Raises ClientError, with status 404 if it has none yet."""
     return agent.get("/v1/schedule", ScheduleResponse).schedule
 

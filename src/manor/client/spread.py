@@ -8,14 +8,17 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
+
+import msgspec
 
 from manor.client import wait as waiting
 from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting, now, poll, queried_node, retry
 from manor.delivery.progress import Display, say_once
 from manor.http.client import Client
+from manor.model.responses import NodeInfo
 
 FIRST_POLL_S: Final = 0.03  # between requests to an older node, which responds at once; grows by half up to POLL_S
 POLL_S: Final = 0.2
@@ -25,6 +28,21 @@ ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier atte
 
 def report_down(display: Display, host: str) -> None:
     say_once(display, f"{host} or its verwalter is down; it fetches what it needs when it is back")
+
+
+class _FetchResponse(msgspec.Struct):
+    """`failed` has the error of each node that did not get the request to fetch an image."""
+
+    failed: dict[str, str]
+
+
+class _ImageStatus(msgspec.Struct):
+    """An image on one node. `done` is the share that has arrived."""
+
+    state: str
+    id: str | None
+    done: float | None
+    error: str | None
 
 
 class Spread:
@@ -79,36 +97,36 @@ class Spread:
 
     def _request_fetch(self, *, patience_s: float) -> None:
         body = {**self._image, "nodes": sorted(self._pending)}
-        reasons = self._agent.send("POST", f"/v1/delivery/spread{self._query}", body)["failed"]
+        reasons = self._agent.send("POST", f"/v1/delivery/spread{self._query}", body, _FetchResponse).failed
         self._unreachable_since = {host: self._unreachable_since.get(host, now()) for host in reasons}
         for host, since in self._unreachable_since.items():
             if now() - since >= patience_s:
                 self._fail(host, reasons[host])
 
     def _skip_dead_nodes(self) -> None:
-        nodes = self._agent.get("/v1/nodes")
+        nodes = self._agent.get("/v1/nodes", dict[str, NodeInfo])
         for host in sorted(self._pending & self._unreachable_since.keys()):
-            if nodes.get(host, {}).get("state") == "dead":
+            if host in nodes and nodes[host].state == "dead":
                 self._pending.remove(host)
                 report_down(self._display, host)
 
     def _poll(self, ready: int) -> None:
         """The leader responds as soon as `ready` nodes have the image, or else with their progress."""
         path = f"/v1/delivery/status/{quote(self._image['sandbox'])}/{quote(self._image['name'])}?ready={ready}"
-        for host, status in self._agent.get(path).items():
+        for host, status in self._agent.get(path, dict[str, _ImageStatus]).items():
             if host in self._pending:
                 self._update(host, status)
 
-    def _update(self, host: str, status: Mapping[str, Any]) -> None:
-        state, error = status["state"], status["error"] or ""
-        if state == "ready" and status["id"] not in (None, self._image["id"]):
+    def _update(self, host: str, status: _ImageStatus) -> None:
+        state, error = status.state, status.error or ""
+        if state == "ready" and status.id not in (None, self._image["id"]):
             state, error = "failed", "an image of this name exists there with other contents"
         if state == "failed":
             if now() - self._failing_since.setdefault(host, now()) >= ERROR_PERSISTS_S:
                 self._fail(host, error)
             return
         self._failing_since.pop(host, None)
-        percent = None if status["done"] is None else int(100 * status["done"])
+        percent = None if status.done is None else int(100 * status.done)
         self._display.node(host, "sending" if state == "receiving" else state, percent)
         if state == "ready":
             self._pending.remove(host)

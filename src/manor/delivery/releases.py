@@ -9,6 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 import yaml
 
 from manor.config.errors import ManorError
@@ -23,6 +24,14 @@ METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime fi
 MOUNTS_KEY: Final = "volume_mounts"  # of a daemon or command; see `volumes/mounts.py`
 RELEASES_CACHED: Final = 8
 ORIGINS_CACHED: Final = 4096  # parsing a long history of releases takes seconds
+
+
+class Publication(msgspec.Struct, frozen=True):
+    """The response to storing a release. `nodes` has `ready` or the error of each node."""
+
+    nodes: dict[str, str]
+    unreachable: list[str] = []
+    majority: bool = False
 
 
 def check_metadata(text: bytes, file: str) -> dict[str, Any]:

@@ -63,7 +63,7 @@ def upload_objects(
                             return
                         body = read_batch(batch, open_object)
                     started = time.monotonic()
-                    connected.send("PUT", path, body)
+                    connected.send("PUT", path, body, object)
                     with lock:
                         before = queue.percent
                         queue.record(batch, time.monotonic() - started)

@@ -6,7 +6,7 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,7 +19,7 @@ from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
 from manor.model.actions import Scale
-from manor.model.responses import Kind
+from manor.model.responses import Kind, RoleInfo
 from manor.provision.packages import find_packages
 
 LOAD_RATE = 20.0  # requests a second, all balancers together
@@ -139,20 +139,20 @@ class Check:
         self.figures.seconds("`manor deploy` again: nothing has changed", time.monotonic() - began)
 
     def deploy_and_replace(self) -> None:
-        old = self.book.role("site")["version"]
+        old = self.book.role_info("site").version
         self.book.deploy("site", "--no-follow")
         began = time.monotonic()
 
-        def finished_role() -> Mapping[str, Any]:
-            role = self.book.role("site")
-            if role["update"] is not None:
-                raise NotYet(f"the update waits for {role['update'].get('waits_for')}")
-            if not role["failed_versions"] and (role["version"] == old or role["ready"] < role["wanted"]):
-                raise NotYet(f"{role['version']}, {role['ready']} of {role['wanted']} ready")
+        def finished_role() -> RoleInfo:
+            role = self.book.role_info("site")
+            if role.update is not None:
+                raise NotYet(f"the update waits for {role.update.waits_for}")
+            if not role.failed_versions and (role.version == old or role.ready < role.wanted):
+                raise NotYet(f"{role.version}, {role.ready} of {role.wanted} ready")
             return role
 
         role, _ = wait_until("all workers are replaced", finished_role, within_s=LOAD_SECONDS_MAX)
-        if reasons := [f"{name} was rolled back: {one['reason']}" for name, one in role["failed_versions"].items()]:
+        if reasons := [f"{name} was rolled back: {one.reason}" for name, one in role.failed_versions.items()]:
             raise CheckFailed(f"a new release: {reasons[0]}")
         self.figures.seconds(f"rolling update of {WORKERS_SCALED} workers", time.monotonic() - began, 25)
         self.wait("the old ones have left", lambda: len(self.workers()) == WORKERS_SCALED)

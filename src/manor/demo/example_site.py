@@ -16,14 +16,17 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from manor.cantal.query_client import PeersAnswer
 from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, home
 from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.cluster import Cluster
+from manor.deployment.queries import fetch_role
 from manor.http.client import Client
 from manor.kernel.files import remove_tree
 from manor.model.actions import Action
+from manor.model.responses import RoleInfo, Status
 from manor.packaging import deb
 from manor.packaging.sources import GENERATED, SHARE, walk
 
@@ -202,10 +205,10 @@ class GuestBook:
         """Return the agreed leader and its epoch, which tells a re-election of the same node apart."""
         found = set()
         for name in among or self.living():
-            status = self.verwalter(name).get("/v1/status")
-            if status["leader"] is None:
+            status = self.verwalter(name).get("/v1/status", Status)
+            if status.leader is None:
                 raise NotYet(f"{name} knows no leader")
-            found.add((str(status["leader"]["hostname"]), int(status["epoch"])))
+            found.add((status.leader.hostname, status.epoch))
         if len(found) != 1:
             raise NotYet(f"several leaders: {', '.join(f'{name} in epoch {epoch}' for name, epoch in sorted(found))}")
         return found.pop()
@@ -223,9 +226,8 @@ class GuestBook:
         if result is None or not result.ok:
             raise StepFailed(f"action {action.to_document()}: {result}")
 
-    def role(self, name: str, on: str | None = None) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self.verwalter(on or self.living()[0]).get("/v1/roles").get(name) or {}
-        return found
+    def role_info(self, name: str, on: str | None = None) -> RoleInfo:
+        return fetch_role(self.verwalter(on or self.living()[0]), name)
 
     def instances(self, nodes: Sequence[str] | None = None) -> Iterator[tuple[str, Mapping[str, Any]]]:
         """Yield (node, instance) from each node's lithos status.json."""
@@ -236,7 +238,7 @@ class GuestBook:
 
     def is_whole(self, role: str, nodes: Sequence[str] | None = None) -> bool:
         """Check that these nodes have as many ready instances of a role as the scheduler wants."""
-        wanted = self.role(role).get("wanted") or 0
+        wanted = self.role_info(role).wanted
         return 0 < wanted <= len(self.ready(role, nodes))
 
     def ready(self, sandbox: str, nodes: Sequence[str] | None = None) -> list[str]:
@@ -248,8 +250,8 @@ class GuestBook:
 
     def sees(self, other: str, on: str) -> bool:
         """Check that cantal on node `on` considers `other` available."""
-        peers = self.cantal(on).get("/v1/peers")["peers"]
-        return any(peer["available"] for peer in peers if peer["hostname"] == other)
+        peers = self.cantal(on).get("/v1/peers", PeersAnswer).peers
+        return any(peer.available for peer in peers if peer.hostname == other)
 
     def site_answers(self, nodes: Sequence[str]) -> bool:
         for name in nodes:

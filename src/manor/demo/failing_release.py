@@ -28,7 +28,7 @@ def ship_failing_release(book: GuestBook, node: str, tell: Callable[[str], None]
         (project / name).write_text(text)
     deploy = ("deploy", "--cluster", NAME, "-f", "compose.yaml", "-f", "domain.yaml")
     book.manor(*deploy, directory=project)
-    earlier_failures = book.role("counter", node)["failed_versions"]
+    earlier_failures = book.role_info("counter", node).failed_versions
     with _visiting(book.cluster.address(node)) as statuses:
         wait_until("visits", lambda: statuses.count(200) >= _GOOD_VISITS, within_s=_WITHIN_S)
         tell(f"the Compose app has served {_GOOD_VISITS} visitors")
@@ -37,11 +37,11 @@ def ship_failing_release(book: GuestBook, node: str, tell: Callable[[str], None]
             output = book.manor(*deploy, "-f", "wrong-store.yaml", "--wait-for-verdict", directory=project)
         except StepFailed as error:
             output = str(error)
-        failures = book.role("counter", node)["failed_versions"]
+        failures = book.role_info("counter", node).failed_versions
         version = next((version for version in failures if version not in earlier_failures), None)
         if version is None:
             raise StepFailed(f"the release was not rolled back: {output}")
-        tell(f"rolled back: {failures[version]['reason']}")
+        tell(f"rolled back: {failures[version].reason}")
         wait_until("the old release", lambda: set(statuses[-20:]) == {200}, within_s=_WITHIN_S)
         tell(f"the old release serves again; {len(statuses) - statuses.count(200)} visits failed")
 

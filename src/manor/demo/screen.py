@@ -5,15 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
+from manor.cantal.query_client import PeersAnswer
 from manor.config.errors import ManorError
 from manor.demo import load_generator
 from manor.demo.example_site import GuestBook
+from manor.model.responses import Status
 
 REFRESH_S = 2.0
 
@@ -61,18 +62,18 @@ def site_line(book: GuestBook, name: str) -> str:
 
 
 def election_line(book: GuestBook, name: str) -> str:
-    status: dict[str, Any] = book.verwalter(name).get("/v1/status")
-    leader = status["leader"]
+    status = book.verwalter(name).get("/v1/status", Status)
+    leader = status.leader
     if leader is None:
         return "[yellow]no leader[/yellow]"
-    if leader["hostname"] == name:
+    if leader.hostname == name:
         return "[green]leader[/green]"
-    return f"follows {leader['hostname']}, {status['schedule_status']}"
+    return f"follows {leader.hostname}, {status.schedule_status}"
 
 
 def peers_line(book: GuestBook, name: str) -> str:
-    peers = book.cantal(name).get("/v1/peers")["peers"]
-    return f"{sum(bool(peer['available']) for peer in peers)} of {len(peers)}"
+    peers = book.cantal(name).get("/v1/peers", PeersAnswer).peers
+    return f"{sum(peer.available for peer in peers)} of {len(peers)}"
 
 
 def running_line(book: GuestBook, name: str) -> str:

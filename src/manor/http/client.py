@@ -189,7 +189,7 @@ class Client:
 
         An action stays queued when its client gives up, so an early timeout would report a failure that is none.
         """
-        return replace(self, answer_within_s=self.action_within_s).send("POST", "/v1/action", action)
+        return replace(self, answer_within_s=self.action_within_s).send("POST", "/v1/action", action, object)
 
     @overload
     def decoded(self, method: str, path: str, answer: Answer, into: type[T]) -> T: ...

@@ -145,6 +145,9 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     killed_servers: list[KilledServer] = []  # the last one of each volume
     abandoned_locks: list[str] = []  # see `volumes/abandoned_locks.py`
 
+    def accepts_images(self, sandbox: str) -> bool:
+        return self.default_sandbox or sandbox in self.sandboxes
+
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:
     """Return an error if these machine facts are invalid, else None."""

@@ -279,6 +279,18 @@ class Schedule(dict[str, Any]):
         return {domain: allowance.role for domain, allowance in allowances.items() if allowance.role is not None}
 
 
+class ScheduleResponse(Struct, frozen=True, dict=True):
+    """What commands read of `/v1/schedule`."""
+
+    data: dict[str, Any] = {}
+    epoch: int = 0
+    timestamp: int = 0
+
+    @cached_property
+    def schedule(self) -> Schedule:
+        return Schedule(self.data)
+
+
 def role_part(schedule: ScheduleData, name: str) -> RolePart:
     """Return a role's part. That of an unknown role is empty."""
     return _read(found_at(schedule, "roles", name), RolePart)

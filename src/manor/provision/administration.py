@@ -11,6 +11,7 @@ from manor.client import changes, wait
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.http.client import ClientError, NotAuthorised
+from manor.model.responses import NodeInfo, Status
 from manor.provision import credentials, local_copy
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -46,12 +47,13 @@ def log_in_with_token(cluster: Cluster, login: str, token: str) -> None:
     if cluster.file.hosts and login not in (host.login for host in cluster.file.hosts):
         raise ManorError(f"{login} is not a saved host of cluster `{cluster.name}`; choose a new name with --cluster")
     agent = replace(cluster.agent(Host(login=login, name="", address="")), token=token)
-    own, known = agent.get("/v1/status")["hostname"], agent.get("/v1/nodes")
+    own = agent.get("/v1/status", Status).hostname
+    known = agent.get("/v1/nodes", dict[str, NodeInfo])
     if not cluster.file.hosts:
         user = login[: login.rfind("@") + 1]
         logins = {own: login} | {name: user + name for name in known if name != own}
         cluster.file.hosts = tuple(  # a host without an address would be taken for whichever node responds
-            Host(login=logins[name], name=name, address=known[name].get("address") or name) for name in logins
+            Host(login=logins[name], name=name, address=known[name].address or name) for name in logins
         )
     local_copy.save_token(cluster, token)
     cluster.save()
@@ -140,7 +142,7 @@ def _wait_for_token(cluster: Cluster, host: Host) -> None:
 
     def is_accepted(_waited_s: float) -> Outcome[None]:
         try:
-            cluster.agent(host).get("/v1/status")
+            cluster.agent(host).get("/v1/status", object)
         except NotAuthorised:
             if len(pauses_s) > 1:
                 return Waiting("verwalter to accept the new token", [host.login])

@@ -42,6 +42,13 @@ class NoCluster(ManorError):
     exit_status = 2
 
 
+class _Leadership(msgspec.Struct):
+    """The part of `/v1/status` by which a node is chosen. `/v1/health` has neither field."""
+
+    leader: object = ""
+    schedule_id: object = ""
+
+
 class Host(msgspec.Struct, frozen=True, kw_only=True):
     """One node. `login` is the ssh destination: an alias, HOST or USER@HOST."""
 
@@ -160,8 +167,8 @@ class Cluster:
                 client = self.agent(host, port)
                 try:
                     path = "/v1/status" if is_quick and port == VERWALTER_PORT else "/v1/health"
-                    status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path)
-                    if isinstance(status, dict) and None in (status.get("leader", ""), status.get("schedule_id", "")):
+                    status = (replace(client, answer_within_s=QUICK_S) if is_quick else client).get(path, _Leadership)
+                    if status and None in (status.leader, status.schedule_id):
                         leaderless.append(host)
                         if len(leaderless) < LEADERLESS_MAX:
                             continue

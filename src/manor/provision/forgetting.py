@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Mapping
-from typing import Any, Final
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
+from manor.cantal.query_client import PeersAnswer
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
@@ -34,7 +34,7 @@ def read_view(agent: Client) -> ClusterView:
         if error.status != 404:
             raise
         schedule = Schedule()
-    return view_of(msgspec.convert(agent.get("/v1/nodes"), dict[str, NodeInfo]), schedule)
+    return view_of(agent.get("/v1/nodes", dict[str, NodeInfo]), schedule)
 
 
 def view_of(nodes: Mapping[str, NodeInfo], schedule: Schedule) -> ClusterView:
@@ -86,7 +86,7 @@ def _give_up(survivors: Cluster, names: Collection[str]) -> None:
     """Tell each survivor to give up the lost nodes, since all must count the same members."""
     for host in survivors.file.hosts:
         try:
-            survivors.agent(host).send("POST", "/v1/recover", {"nodes": list(names)})
+            survivors.agent(host).send("POST", "/v1/recover", {"nodes": list(names)}, object)
         except NoConnection:
             continue  # it is down too, and learns of the change from the new leader
         except ClientError as error:
@@ -103,9 +103,9 @@ def forget_in_gossip(survivors: Cluster, name: str) -> None:
         cantal = survivors.any_agent(CANTAL_PORT)
 
         def attempt() -> bool:
-            peers: list[dict[str, Any]] = cantal.get("/v1/peers").get("peers", [])
-            for peer in (peer for peer in peers if peer["hostname"] == name):
-                cantal.send("DELETE", f"/v1/peers/{peer['id']}")  # refused until its failure is detected
+            peers = cantal.get("/v1/peers", PeersAnswer).peers
+            for peer in (peer for peer in peers if peer.hostname == name):
+                cantal.send("DELETE", f"/v1/peers/{peer.id}", into=object)  # refused until its failure is detected
             return True
 
         wait_until(attempt, Waiting(f"the other nodes to notice that {name} is gone"), GOSSIP_WITHIN_S)

@@ -9,11 +9,13 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
+from manor.cantal.query_client import PeersAnswer
 from manor.client.timeouts import LEADER_WITHIN_S
 from manor.client.wait import Done, Outcome, Say, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
+from manor.model.responses import Status
 from manor.ports import VERWALTER_PORT
 from manor.provision.clusters import CANTAL_PORT, Cluster, Host
 from manor.provision.errors import SetupFailed, WireguardUnusable
@@ -50,19 +52,19 @@ def wait_until_joined(cluster: Cluster, hosts: Sequence[Host], display: Display,
 
 def has_leader(cluster: Cluster) -> bool:
     try:
-        return cluster.any_agent().get("/v1/status")["leader"] is not None
+        return cluster.any_agent().get("/v1/status", Status).leader is not None
     except ClientError:
         return False
 
 
 def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
     def sees_everybody() -> Outcome[None]:
-        peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers")["peers"]
-        available = [peer for peer in peers if peer["available"]]
-        missing = everybody - {host.name} - {peer["hostname"] for peer in available}
+        peers = cluster.agent(host, CANTAL_PORT).get("/v1/peers", PeersAnswer).peers
+        available = [peer for peer in peers if peer.available]
+        missing = everybody - {host.name} - {peer.hostname for peer in available}
         for peer in available:
-            if peer["hostname"] not in everybody:  # an older release announces a changed host name
-                addresses = {address.rpartition(":")[0].strip("[]") for address in peer["addresses"]}
+            if peer.hostname not in everybody:  # an older release announces a changed host name
+                addresses = {address.rpartition(":")[0].strip("[]") for address in peer.addresses}
                 missing -= {other.name for other in cluster.file.hosts if other.address in addresses}
         if not missing:
             return Done(None)
@@ -77,7 +79,7 @@ def _wait_joined(cluster: Cluster, everybody: set[str], host: Host) -> None:
 
 
 def _leader(cluster: Cluster, host: Host) -> bool:
-    return cluster.agent(host).get("/v1/status")["leader"] is not None
+    return cluster.agent(host).get("/v1/status", Status).leader is not None
 
 
 def wait_on_node(check: Callable[[], Outcome[T]], awaited: Waiting, within_s: float, say: Say = to_stderr) -> T:

@@ -38,10 +38,19 @@ class Delivery(ReceiverInfo, frozen=True):
     error: str | None = None
 
 
+class _Listing(msgspec.Struct):
+    receivers: list[ListedReceiver]
+    can_announce: bool = False
+
+
+class _TestResult(msgspec.Struct):
+    receivers: list[Delivery]
+
+
 def list_receivers(agent: Client) -> list[ListedReceiver]:
     """Return the receivers that a cantal agent uses. Raises ManorError."""
     try:
-        return msgspec.convert(agent.get("/v1/alerts/receivers")["receivers"], list[ListedReceiver])
+        return agent.get("/v1/alerts/receivers", _Listing).receivers
     except Refused as error:
         if error.status != 404:
             raise
@@ -50,8 +59,8 @@ def list_receivers(agent: Client) -> list[ListedReceiver]:
 
 def send_test(agent: Client, id: str | None) -> list[Delivery]:
     query = "" if id is None else f"?{urlencode({'id': id})}"
-    response = replace(agent, answer_within_s=SENT_WITHIN_S).send("POST", f"/v1/alerts/test{query}", {})
-    return msgspec.convert(response["receivers"], list[Delivery])
+    response = replace(agent, answer_within_s=SENT_WITHIN_S).send("POST", f"/v1/alerts/test{query}", {}, _TestResult)
+    return response.receivers
 
 
 class ClusterReceivers:
@@ -89,7 +98,7 @@ class ClusterReceivers:
         self._apply(without_receiver(self._record, id), id)
 
     def _require_announcements(self, node: str) -> None:
-        if not self.agents[node].get("/v1/alerts/receivers").get("can_announce"):
+        if not self.agents[node].get("/v1/alerts/receivers", _Listing).can_announce:
             raise ManorError(f"manor on {node} is too old for --deployments; run `manor setup` first")
 
     def _apply(self, record: Record, id: str) -> None:

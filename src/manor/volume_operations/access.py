@@ -30,6 +30,7 @@ from manor.features import Feature
 from manor.http.client import Client
 from manor.model.actions import ActionResult
 from manor.model.cluster_actions import CheckVolumeMove, LockVolume, RenewVolumeLock, UnlockVolume, VolumeAction
+from manor.model.responses import NodeInfo, Status
 from manor.model.schedule_parts import Schedule
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
@@ -111,9 +112,9 @@ class VolumeAccess:
     def remote(self, node: str) -> Remote:
         learn_logins(self.cluster, lambda: [node])
         for host in self.cluster.file.hosts:
-            if node == (host.name if host.address else self.agent.get("/v1/status")["hostname"]):
+            if node == (host.name if host.address else self.agent.get("/v1/status", Status).hostname):
                 return self.cluster.remote(host)
-        if node not in self.agent.get("/v1/nodes?brief=1"):
+        if node not in self.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]):
             raise ManorError(f"`{node}` is not in the cluster; if volumes were lost with it, see `manor volumes`")
         raise ManorError(f"no SSH login is known for `{node}`; run this where `manor setup` was run")
 

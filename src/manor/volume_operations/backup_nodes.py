@@ -21,7 +21,7 @@ from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.http.agent_clock import cluster_time
 from manor.kernel.clock import STEP_MIN_MS
-from manor.model.responses import NodeInfo
+from manor.model.responses import NodeInfo, Status
 from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
@@ -82,7 +82,7 @@ class BackupNodes:
 
     def nearest(self) -> str:
         """Return the node that this command talks to."""
-        return str(self.transfer.agent.get("/v1/status")["hostname"])
+        return self.transfer.agent.get("/v1/status", Status).hostname
 
     def list_snapshots(self) -> Response:
         return self.call(self.nearest(), Request(operation="list"))

@@ -15,7 +15,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.client.snapshot import ScheduleResponse
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import QUICK_S, Say, Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError
@@ -23,7 +22,7 @@ from manor.features import Feature
 from manor.http.client import ClientError
 from manor.lithos.formats.state import MasterStatus
 from manor.model.responses import Status
-from manor.model.schedule_parts import Schedule
+from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
 from manor.provision.remote import CONNECTIONS_AT_ONCE, NodeTooOld, Remote, RemoteFailed, RootRefused

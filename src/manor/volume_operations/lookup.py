@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
-import msgspec
-
 from manor.config.errors import ManorError, NotFound
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
@@ -17,7 +15,7 @@ from manor.volumes.operation import Operation
 
 def fetch_inventory(access: VolumeAccess) -> Inventory:
     schedule = access.schedule()
-    nodes = msgspec.convert(access.agent.get("/v1/nodes"), dict[str, NodeInfo])
+    nodes = access.agent.get("/v1/nodes", dict[str, NodeInfo])
     return take_inventory(schedule, nodes)
 
 

@@ -11,8 +11,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
-import msgspec
-
 from manor.client import changes
 from manor.client.conditions.volumes import (
     copies_unlisted,
@@ -157,7 +155,7 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
 def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: RemovalPlan) -> None:
     """Delete what was set aside on any node, because that stays behind when a volume moves. Warn of what is left."""
     sandbox, _, name = plan.volume.name.partition("/")
-    nodes = msgspec.convert(access.connection.get("/v1/nodes"), dict[str, NodeInfo])
+    nodes = access.connection.get("/v1/nodes", dict[str, NodeInfo])
     hosts = [host for host in nodes if plan.node in (None, host)]
 
     def delete_on(host: str) -> str | None:
@@ -258,7 +256,9 @@ class VolumeRemoval:
 
         def attempt(waited_s: float) -> Outcome[None]:
             try:
-                agent.send("POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key})
+                agent.send(
+                    "POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key}, object
+                )
             except Refused as error:
                 if error.status in (404, 405):
                     require_feature(agent, Feature.DELETE_VOLUME, "to delete volumes for a token")

@@ -179,7 +179,7 @@ def test_rerender_reaches_all_nodes_that_have_the_role(capsys: pytest.CaptureFix
     sent = []
 
     class Asked:
-        def get(self, path: str) -> Any:
+        def get(self, path: str, _into: type) -> Any:
             if path == "/v1/nodes":
                 return {
                     "a": {"state": "alive"},
@@ -189,7 +189,7 @@ def test_rerender_reaches_all_nodes_that_have_the_role(capsys: pytest.CaptureFix
                 }
             return {"balancer": {"nodes": ["a", "b", "c"]}, "site": {"nodes": ["d"]}}
 
-        def send(self, _method: str, path: str, document: Any) -> None:
+        def send(self, _method: str, path: str, document: Any, _into: type) -> None:
             sent.append((path, document))
 
     session = Session(cast(Client, Asked()), json=False)

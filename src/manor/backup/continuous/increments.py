@@ -22,7 +22,7 @@ from manor.backup.node import Node, now_ms
 from manor.backup.paused_copy import CannotCopy, is_settled
 from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 from manor.volumes.replaced import replaced_contents
 
 EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
@@ -66,7 +66,7 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
         if is_streamable and POSTGRES in find_servers(target.path).values():
             return Increment()
         state = _read_state(file)
-        pin = read_pins(target.schedule).get(key)
+        pin = target.schedule.pins.get(key)
         if pin is not None and state.last is not None and state.last.generation < pin.generation:
             state = _back_up_replaced(node, target, pin, state, work)
             write_whole(file, msgspec.json.encode(state))

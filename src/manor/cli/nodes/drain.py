@@ -16,11 +16,10 @@ from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client
-from manor.model.role_state import STABLE_MS, cluster_state
+from manor.model.role_state import STABLE_MS
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
 from manor.provision.errors import SetupFailed
-from manor.volumes.pin import read_pins
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
 _SEE_STATUS: Final = "see `manor status`"
@@ -43,7 +42,7 @@ def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
 
     A follower stores the schedule a moment after the leader has responded to an action.
     """
-    stored = cluster_state(view.schedule).modes.get(node)
+    stored = view.schedule.cluster.modes.get(node)
     scheduled = "active" if stored is None else stored.mode
     return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
 
@@ -94,8 +93,8 @@ class Evacuated:
 
 def _returned_volume(view: ClusterView, node: str) -> str | None:
     """Describe a replicated volume that has come back to the node during its drain, or return None."""
-    drain = cluster_state(view.schedule).modes.get(node)
-    for key, pin in read_pins(view.schedule).items():
+    drain = view.schedule.cluster.modes.get(node)
+    for key, pin in view.schedule.pins.items():
         has_returned = pin.host == node and drain and pin.has_arrived_since(drain.ts)
         if has_returned and pin.replication is not None and pin.replication.error:
             return f"{key} stays on {node} for now: {pin.replication.error}"
@@ -107,8 +106,8 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
 
     Its services stop before they start elsewhere, so their leaving proves nothing.
     """
-    pins = read_pins(view.schedule)
-    drain = cluster_state(view.schedule).modes.get(node)
+    pins = view.schedule.pins
+    drain = view.schedule.cluster.modes.get(node)
     for volume in describe_storage(view.schedule, view.nodes).volumes:
         pin = pins[volume.name]
         if pin.host == node and pin.can_fail_over:
@@ -127,7 +126,7 @@ def _awaited_volume(view: ClusterView, node: str) -> str | None:
 
 def rebalancing_notice(agent: Client, activated: str) -> str | None:
     view = wait_for_view(agent, REPORT_ARRIVES_WITHIN_S, lambda view: awaited_mode(view, activated, "active"))
-    rebalancing = cluster_state(view.schedule).rebalancing
+    rebalancing = view.schedule.cluster.rebalancing
     if rebalancing and (services := rebalancing.daemons):
         return f"replicas of {', '.join(services)} share a node; rebalancing starts in {STABLE_MS // 60_000} minutes"
     return None

@@ -28,6 +28,7 @@ from manor.deployment.nodes.drain import describe_residents, residents
 from manor.deployment.services import ClusterView
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
+from manor.model.responses import NodeInfo
 from manor.model.views.storage import describe_storage
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
@@ -247,7 +248,7 @@ def _end_maintenance(agent: Client, name: str) -> bool:
     A node that returned in maintenance would not get the services of its volumes back.
     """
     with contextlib.suppress(ManorError):
-        if agent.get("/v1/nodes?brief=1")[name]["state"] in ("suspect", "dead"):
+        if agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])[name].state in ("suspect", "dead"):
             change_node(agent, DrainNode(node=name))
             return True
     return False

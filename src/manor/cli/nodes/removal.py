@@ -259,7 +259,7 @@ class NodeRemoval:
 
     def _leave_while_running(self, agent: Client, name: str) -> bool:
         """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
-        if "former_ids" not in agent.get("/v1/nodes?brief=1").get(name, {}):
+        if "former_ids" not in agent.get("/v1/nodes?brief=1", dict[str, dict[str, object]]).get(name, {}):
             return False
         with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
             change_node(agent, RemoveNode(node=name, abandon_volumes=self.abandon_volumes))

@@ -70,14 +70,14 @@ def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> d
     """Return the document that `--json` prints. Nodes and roles are passed on as the node sent them."""
     status: Status = agent.get("/v1/status", Status)
     try:
-        roles = agent.get("/v1/roles")
+        roles = agent.get("/v1/roles", dict[str, object])
     except Refused as error:
         if error.status != 404:  # no schedule yet, which is among the problems
             raise
         roles = {}
     problems = fetch_problems(agent).problems
     problems = compare_with_this_computer(problems) + problems
-    nodes = agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes")
+    nodes = agent.get("/v1/nodes?brief=1" if brief else "/v1/nodes", dict[str, object])
     if status.leader is None:
         problems += _waiting_peers(cluster, msgspec.convert(nodes, dict[str, NodeInfo]))
         problems = [_without_refused_override(cluster, problem) for problem in problems]

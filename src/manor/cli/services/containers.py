@@ -13,6 +13,7 @@ from typing import Final
 from manor.cli.runner import Context, Parser
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
+from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import Host
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import CONNECTIONS_AT_ONCE
@@ -62,9 +63,9 @@ def process_flags(options: argparse.Namespace) -> list[str]:
 
 def reachable_hosts(context: Context) -> dict[str, Host]:
     """Return the hosts by node name. The one host of an unsaved cluster has no address, and only its ssh name."""
-    learn_logins(context.cluster, lambda: context.agent.get("/v1/nodes?brief=1"))
+    learn_logins(context.cluster, lambda: context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
     return {
-        host.name if host.address else context.agent.get("/v1/status")["hostname"]: host
+        host.name if host.address else context.agent.get("/v1/status", Status).hostname: host
         for host in context.cluster.file.hosts
     }
 

@@ -32,7 +32,7 @@ from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
-from manor.model.responses import Status
+from manor.model.responses import NodeInfo, Status
 
 POLL_INTERVAL_S: Final = 0.5
 DEFAULT_LINES: Final = 100
@@ -50,7 +50,7 @@ def _run(context: Context) -> None:
         agent = context.agent
         preload_msgspec_types()
         with contextlib.closing(_Printer(options)) as printer:
-            known = sorted(agent.get("/v1/nodes"))
+            known = sorted(agent.get("/v1/nodes", dict[str, NodeInfo]))
             if options.since or options.until:
                 sources = _sources(context)  # the response has shown the cluster's time
             chosen = [name for name in known if options.node in (None, name)]

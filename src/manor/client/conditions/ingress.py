@@ -13,7 +13,7 @@ import msgspec
 
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Outcome, Waiting
-from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.ingress.routes import Route
 from manor.model.ingress.status import certificates_digest, has_applied, page_checksum
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo
@@ -31,7 +31,7 @@ class Unconfirmed(msgspec.Struct, frozen=True):
 def routes_withdrawn(snapshot: ClusterSnapshot) -> Outcome[list[str]]:
     """Wait until no live node serves a route that the schedule no longer has. Return the running nodes that may."""
     nodes = snapshot.brief_nodes
-    scheduled = scheduled_routes(snapshot.schedule)
+    scheduled = snapshot.schedule.routes
     running = {name: node for name, node in nodes.items() if node.state != "dead"}
     behind = [name for name, node in running.items() if not has_routes_applied(node.report, scheduled)]
     awaited = [name for name in behind if nodes[name].state == "alive"]
@@ -47,7 +47,7 @@ def maintenance_applied(
 
     With `page`, it has to be that one.
     """
-    routes = scheduled_routes(snapshot.schedule)
+    routes = snapshot.schedule.routes
     services = {route.service for route in routes if route.role == role and route.is_http}
     if daemons:
         services &= {f"{role}/{daemon}" for daemon in daemons}
@@ -74,7 +74,7 @@ def forbidden_routes_closed(
     role: str, forbids: Callable[[str, Route], bool], snapshot: ClusterSnapshot
 ) -> Outcome[Unconfirmed]:
     """Wait until each node has closed the role's routes that its sandbox forbids."""
-    routes = [route for route in scheduled_routes(snapshot.schedule) if route.role == role]
+    routes = [route for route in snapshot.schedule.routes if route.role == role]
 
     def has_confirmed(node: str, report: NodeReport | None) -> bool:
         forbidden = {route.domain or route.ports[0] for route in routes if forbids(node, route)}

@@ -13,8 +13,7 @@ from manor.client.timeouts import REJOINS_WITHIN_S
 from manor.client.wait import Done, Outcome, Unknown, Waiting
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, NodeInfo
-from manor.model.schedule_parts import sandbox_of
-from manor.model.views.services import instance_pattern, role_state
+from manor.model.views.services import instance_pattern
 
 
 def is_silent(node: NodeInfo) -> bool:
@@ -27,7 +26,7 @@ def silent_nodes(view: ClusterView) -> list[str]:
 
 def project_nodes(view: ClusterView, project: str) -> dict[str, NodeInfo]:
     """Return the nodes that have ever run the project; with a custom scheduler, all."""
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     hosts = view.nodes if state is None else state.hosts
     return {host: view.nodes[host] for host in hosts if host in view.nodes}
 
@@ -40,7 +39,7 @@ def unreported_nodes(view: ClusterView, project: str) -> list[str]:
 
 def dead_nodes_with(view: ClusterView, project: str, services: Collection[str] | None = None) -> list[str]:
     """Return the dead nodes that ran one of these services, or any of the project, or that have left no report."""
-    pattern = instance_pattern(sandbox_of(view.schedule, project), services)
+    pattern = instance_pattern(view.schedule.sandbox_of(project), services)
     return [
         host
         for host, node in project_nodes(view, project).items()

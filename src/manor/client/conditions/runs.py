@@ -14,7 +14,7 @@ from manor.client.conditions.settling import StateAges
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import EVERY_S, Done, Failed, Outcome, Waiting
 from manor.model.rules.starts import STARTED_AFTER_MS
-from manor.model.views.services import ServiceStatus, role_state
+from manor.model.views.services import ServiceStatus
 from manor.volumes.pin import State
 
 
@@ -71,7 +71,7 @@ def _remedy(project: str, service: str) -> str:
 def setup_finished(project: str, version: str | None, snapshot: ClusterSnapshot) -> Outcome[None]:
     """The release is in force, and the jobs that it starts with have succeeded."""
     view = snapshot.view
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     if project not in view.projects or state is None or version not in (None, state.version):
         return Waiting(f"the release of {project} to be scheduled", remedy="see `manor status`")
     if state.preparing_ts is None:
@@ -106,7 +106,7 @@ def volumes_pinned(project: str, volumes: Collection[str], snapshot: ClusterSnap
 
 def run_ended(project: str, job: str, run_id: str, snapshot: ClusterSnapshot, *, was_paused: bool) -> Outcome[None]:
     """Another run of the job has ended, and the job has been neither stopped nor removed meanwhile."""
-    state = role_state(snapshot.schedule, project)
+    state = snapshot.schedule.state_of(project)
     if state is None or state.removed is not None:
         return Failed(f"`{project}` was removed meanwhile, so the job was not run")
     if state.pause_of(job) is not None and not was_paused:

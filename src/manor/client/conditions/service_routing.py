@@ -14,7 +14,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.model.responses import NodeInfo
-from manor.model.schedule_parts import NetworkPart, ServicePart, network_part
+from manor.model.schedule_parts import NetworkPart, ServicePart
 
 _APPLIED_WITHIN_S: Final = 20.0
 
@@ -31,7 +31,7 @@ class RoutingApplied(msgspec.Struct):
             self._began_at = snapshot.now
         waited_s = snapshot.now - self._began_at
         if self._generation is None:
-            network = network_part(snapshot.schedule)
+            network = snapshot.schedule.network
             starting = sorted(service for service in self.services if _is_starting(network, service))
             if starting and waited_s < SCHEDULED_WITHIN_S:
                 return Waiting(f"the routes to {', '.join(starting)}")

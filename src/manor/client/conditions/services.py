@@ -14,7 +14,6 @@ from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S, SCHEDULED_WITHIN_S, SETTLES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.model.responses import NodeInfo, Phase, RoleInfo
-from manor.model.schedule_parts import sandbox_of
 from manor.model.views.services import ServiceStatus
 
 SETTLED_STATES: Final = ("running", "stopped", "completed", "job")  # of a service
@@ -163,7 +162,7 @@ def project_stopped(project: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Nothing of a removed project runs on a node that is not dead."""
     view = snapshot.view
     snapshot.require_leader()
-    sandbox = sandbox_of(view.schedule, project)
+    sandbox = view.schedule.sandbox_of(project)
     others = {instance.name for instance in view.instances if instance.role != project}  # roles may share a sandbox
     running = [host for host, node in view.nodes.items() if _containers(node, sandbox) - others]
     require_reports(view, [*running, *unreported_nodes(view, project)], f"{project} may still run there")

@@ -11,7 +11,6 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
-from manor.volumes.pin import read_pins
 
 _ERROR_LASTS_S: Final = 30.0
 _TAKEOVER_WITHIN_S: Final = 360.0  # the previous node may take that long to stop the services
@@ -48,7 +47,7 @@ def attachment_failed(key: str, snapshot: ClusterSnapshot) -> Outcome[Replicated
     if volume is None:
         known = ", ".join(volume.name for volume in storage.volumes if volume.image) or "none"
         return Failed(f"`{key}` is not a replicated volume; those are: {known}")
-    pin = read_pins(snapshot.schedule).get(key)
+    pin = snapshot.schedule.pins.get(key)
     if volume.is_attached or (pin is not None and not pin.is_movable):  # the latter is being converted
         return Failed(f"{key} is intact on {volume.node}, so nothing was changed")
     if storage.pool is None or storage.pool.error:
@@ -82,7 +81,7 @@ class VolumesArrived(msgspec.Struct):
             self._failing_s += snapshot.now - self._failed_at
         self._failed_at = None if failing is None else snapshot.now
         if failing is not None and self._failing_s > self._patience_s(failing):
-            pin = read_pins(snapshot.schedule).get(failing.name)
+            pin = snapshot.schedule.pins.get(failing.name)
             error = failing.error or (pin and pin.replication and pin.replication.error)
             cause = error or f"{self.target} could not attach it; {_SEE_STATUS}"
             return Failed(f"{failing.name} is still {failing.pending or 'in use'} on {failing.node}: {cause}")

@@ -15,7 +15,6 @@ from manor.model.responses import RoleInfo
 from manor.model.role_state import Slot
 from manor.model.versions import version_key
 from manor.model.views.migrations import pending_jobs
-from manor.model.views.services import role_state
 
 # A schedule lists only the newest versions. After this long the request is sent anyway, and the scheduler decides.
 SEEN_WITHIN_S: Final = 10.0
@@ -68,7 +67,7 @@ def empty_starts_allowed(project: str, services: Collection[str], snapshot: Clus
 
 def slot_in_force(project: str, version: str, snapshot: ClusterSnapshot) -> Outcome[Slot | None]:
     """The queried node's schedule has caught up with an update that the leader has finished. Done with its slot."""
-    state = role_state(snapshot.schedule, project)
+    state = snapshot.schedule.state_of(project)
     if state is None:
         return Done(None)
     if (state.version != version or state.update is not None) and snapshot.waited_s < SCHEDULED_WITHIN_S:
@@ -98,7 +97,7 @@ class MigrationsOver(msgspec.Struct):
             what = role.update.waits_for or ", ".join(self.jobs)
             remedy = "see `manor status`, and deploy again"
             return Waiting(what, remedy=remedy, within_s=math.inf if is_running else UPDATE_WITHIN_S)
-        state = role_state(view.schedule, self.project)
+        state = view.schedule.state_of(self.project)
         if state is not None and state.preparing_ts is not None:
             return Done(None)
         is_pending = bool(pending_jobs(view.schedule, self.project))

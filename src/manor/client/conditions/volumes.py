@@ -13,8 +13,8 @@ from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S, RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import take_inventory
-from manor.volumes.operation import Operation, Phase, Step, read_operations
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.operation import Operation, Phase, Step
+from manor.volumes.pin import VolumePin
 
 UNLISTED_WITHIN_S: Final = 30.0
 _ACTIVITIES: Final[dict[int, str]] = {
@@ -50,7 +50,7 @@ def participants_report(
     nodes = snapshot.nodes
     if any(map(is_silent, nodes.values())):
         snapshot.require_leader()
-        pins = read_pins(snapshot.schedule)
+        pins = snapshot.schedule.pins
         holders = {pins[step.volume].host for step in steps if step.volume in pins}
         participants = {*holders, *(step.target for step in steps), *backup_nodes}
         require_reports(snapshot.view, participants, "no volume was changed")
@@ -67,7 +67,7 @@ class OperationEnded:
     _seen_at_s: float = field(default=0.0, init=False)
 
     def __call__(self, snapshot: ClusterSnapshot) -> Outcome[Operation]:
-        operation = read_operations(snapshot.schedule).get(self.id)
+        operation = snapshot.schedule.operations.get(self.id)
         if operation is None and snapshot.waited_s - self._seen_at_s >= RESTART_WITHIN_S:
             return Failed("the leader no longer knows the operation; see `manor volumes`, and repeat the command")
         if operation is None:
@@ -80,7 +80,7 @@ class OperationEnded:
 
 def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Wait until each volume has this lock, and the leader has seen its services exit."""
-    pins = read_pins(snapshot.schedule)
+    pins = snapshot.schedule.pins
     locks = {key: pin.lock for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id}
     for lock in locks.values():
         if lock.error:
@@ -94,7 +94,7 @@ def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnaps
 
 
 def volume_pinned(key: str, node: str, snapshot: ClusterSnapshot) -> Outcome[VolumePin]:
-    pin = read_pins(snapshot.schedule).get(key)
+    pin = snapshot.schedule.pins.get(key)
     return Waiting(f"a report of {key}", [node], remedy="see `manor status`") if pin is None else Done(pin)
 
 
@@ -112,7 +112,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
 
 def backups_listed(taken: Mapping[str, int], snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes the time to report the backups of these times, by volume. An older node never does."""
-    pins = read_pins(snapshot.schedule)
+    pins = snapshot.schedule.pins
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
     behind = [key for key, at in taken.items() if listed.get(key, 0) < at]
     if behind and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:

@@ -17,4 +17,10 @@ CHANGES = Changes(
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
         "backup.restore_points:list_points": "compatibility.retired.unused.backup:list_points",
     },
+    members={
+        "backup.model:Target.declared": "compatibility.retired.schedule_readers:declared",
+    },
+    forms={
+        "backup.model:Target": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+    },
 )

@@ -30,6 +30,7 @@ CHANGES = Changes(
         "client.conditions.target_ports:ClosedTarget",
     ],
     forms={
+        "client.push:report_publication": {"response": "compatibility.retired.responses:as_publication"},
         "client.push:send": {"begun": "compatibility.retired.begun_delivery:as_struct"},
     },
     members={

@@ -21,5 +21,6 @@ CHANGES = Changes(
     },
     members={
         "demo.example_site:GuestBook.act": "compatibility.retired.action_writers:act_on_site",
+        "demo.example_site:GuestBook.role": "compatibility.retired.responses:role",
     },
 )

@@ -10,7 +10,7 @@ from manor.client.push import report_publication
 from manor.client.wait import retry
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
-from manor.delivery.releases import encode_release
+from manor.delivery.releases import Publication, encode_release
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
 
@@ -25,7 +25,7 @@ def publish_release(agent: Client, release: BuiltRelease, display: Display, *, r
     for names_left in reversed(range(NAMES_MAX if renumber else 1)):
         path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
         try:
-            response = retry(partial(agent.send, "PUT", path, encode_release(release.metadata)))
+            response = retry(partial(agent.send, "PUT", path, encode_release(release.metadata), Publication))
             break
         except Refused as error:
             if error.status != 409:
@@ -34,6 +34,6 @@ def publish_release(agent: Client, release: BuiltRelease, display: Display, *, r
                 raise NameTaken(str(error)) from error
         date, _, number = release.version.rpartition(".")
         release = release.with_version(f"{date}.{int(number) + 1}")
-    if report_publication(f"{release.name}/{release.version}", response, display) and not response.get("majority"):
+    if report_publication(f"{release.name}/{release.version}", response, display) and not response.majority:
         raise DeployFailed(f"{release.name}: {release.version} was not delivered everywhere")
     return release

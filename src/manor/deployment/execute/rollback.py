@@ -12,7 +12,7 @@ from msgspec import UNSET
 from manor.client import changes
 from manor.client.conditions.updates import slot_in_force
 from manor.client.connection import Connection
-from manor.client.snapshot import schedule_of
+from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.delivery.progress import Display, show_row
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
@@ -21,7 +21,6 @@ from manor.deployment.release import DeployFailed
 from manor.http.client import Client, ClientError
 from manor.model.actions import Dismiss, Rollback
 from manor.model.responses import Kind, NodeInfo, RoleInfo
-from manor.model.views.services import role_state
 
 
 def start_rollback(
@@ -65,7 +64,7 @@ def report_rollback(agent: Client, name: str, version: str, began_at: float, dis
 def report_abandoned_jobs(agent: Client, name: str, version: str, display: Display) -> None:
     """Warn of the jobs of another release than `version` that still run. A rollback does not interrupt a migration."""
     with contextlib.suppress(ClientError):  # the rollback is not affected
-        state = role_state(schedule_of(agent.get("/v1/schedule")), name)
+        state = fetch_schedule(agent).state_of(name)
         if state is None or not state.runs:
             return
         kept_slots = {key for key, slot in state.slots.items() if slot.version == version}

@@ -8,11 +8,11 @@ from typing import Final
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, schedule_of
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import nodes_without
-from manor.deployment.services import ClusterView, ServiceStatus, role_state
+from manor.deployment.services import ClusterView, ServiceStatus
 from manor.features import Feature
 from manor.http.client import Client
 from manor.model.actions import Scale
@@ -40,7 +40,7 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
 
 def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:
     """Return the nodes that would get some of the additional instances, if they had the image."""
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     sandbox = view.project(project).sandbox
     if state is None or not state.slots or sandbox is None:
         return []
@@ -80,7 +80,7 @@ def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -
 
 def _scales_atomically(agent: Client, project: str) -> bool:
     connection = Connection(agent)
-    is_built_in = role_state(schedule_of(connection.get("/v1/schedule")), project) is not None
+    is_built_in = fetch_schedule(connection).state_of(project) is not None
     return is_built_in and not nodes_without(connection, Feature.ATOMIC_SCALE)
 
 

@@ -7,15 +7,14 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from manor.client.conditions.routes import RouteReport, RoutesServed
 from manor.client.connection import Connection
-from manor.client.snapshot import schedule_of
+from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import describe_routes
 from manor.http.client import Client
-from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
-from manor.model.schedule_parts import network_part
 
 
 def describe_served(
@@ -39,11 +38,11 @@ def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons:
         return owner == role and (daemons is None or daemon in daemons)
 
     connection = Connection(agent, warn)
-    schedule = schedule_of(connection.get("/v1/schedule"))
-    errors = network_part(schedule).errors  # such as a port that another project has taken since
+    schedule = fetch_schedule(connection)
+    errors = schedule.network.errors  # such as a port that another project has taken since
     for service in filter(is_wanted, errors):
         warn(visible(f"{service}: {errors[service]}"))
-    report = _observe(connection, [route for route in scheduled_routes(schedule) if is_wanted(route.service)])
+    report = _observe(connection, [route for route in schedule.routes if is_wanted(route.service)])
     for text in report.warnings:
         warn(visible(text))
     _require_served(report)

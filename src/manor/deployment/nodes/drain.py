@@ -11,12 +11,11 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from manor.deployment.runs.one_off import declared_daemons
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.reports import ENDED, NodeReport
 from manor.model.role_state import Setup
 from manor.model.rules.nodes import machine_labels
-from manor.model.schedule_parts import role_part
 
 
 class Tie(StrEnum):
@@ -102,7 +101,7 @@ def runs_on(view: ClusterView, node: str) -> list[str]:
 
 def _assigned_jobs(view: ClusterView, project: str, node: str) -> set[str]:
     """Return the jobs that the scheduler has given to a node, and whose end that node has not reported."""
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     report = view.nodes[node].report if node in view.nodes else None
     if state is None or report is None:
         return set()
@@ -112,7 +111,7 @@ def _assigned_jobs(view: ClusterView, project: str, node: str) -> set[str]:
 
 
 def _setups(view: ClusterView, project: str, service: str) -> list[Setup]:
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     if state is None:
         return []
     return [slot.daemons[service] for slot in state.slots.values() if service in slot.daemons]
@@ -139,7 +138,7 @@ def _tie(
         if any(pin is not None and pin.host == node and not pin.can_fail_over for pin in pins):
             return Tie.VOLUME
     daemon = declared_daemons(view, project).get(service, Daemon())
-    if isinstance(daemon.instances, PerNode) or service in role_part(view.schedule, project).per_node:
+    if isinstance(daemon.instances, PerNode) or service in view.schedule.role(project).per_node:
         return Tie.GLOBAL
     if not active_nodes:
         return Tie.NO_NODE

@@ -9,12 +9,9 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.deployment.nodes.drain import Resident, host_writers, residents, runs_on
 from manor.deployment.services import ClusterView
-from manor.model.ingress.routes import scheduled_routes
 from manor.model.ingress.status import routes_digest
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeMode
-from manor.model.schedule_parts import network_part
-from manor.volumes.operation import read_operations
 
 
 def require_rebootable(view: ClusterView, node: str) -> None:
@@ -48,7 +45,7 @@ def awaited_work(view: ClusterView, node: str) -> str | None:
     work = [f"the update of {name}" for name, role in view.projects.items() if role.update is not None]
     work += [
         operation.reason
-        for operation in read_operations(view.schedule).values()
+        for operation in view.schedule.operations.values()
         if node in operation.nodes and not operation.has_ended
     ]
     work += runs_on(view, node)
@@ -77,7 +74,7 @@ def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]
 
 def awaited_routes(view: ClusterView) -> str | None:
     """Name the nodes that have yet to apply the routes, or return None. An older node reports no generation."""
-    generation = network_part(view.schedule).generation or 0
+    generation = view.schedule.network.generation or 0
     behind = [
         name
         for name, node in view.nodes.items()
@@ -107,7 +104,7 @@ def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | 
         return f"a report from {node}"
     if report.ingress is None or not report.ingress.is_enabled:
         return None
-    if report.ingress.routes != routes_digest(scheduled_routes(view.schedule)):
+    if report.ingress.routes != routes_digest(view.schedule.routes):
         return "its ingress"
     earlier = _ingress_faults(before.nodes[node].report)
     new = [text for subject, text in _ingress_faults(report).items() if subject not in earlier]

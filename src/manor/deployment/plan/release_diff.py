@@ -24,7 +24,7 @@ def differs(agent: Client, release: BuiltRelease, present: RoleInfo) -> bool:
 
 def _is_stored(agent: Client, path: str, text: bytes) -> bool:
     try:
-        retry(lambda: agent.send("PUT", path, text))
+        retry(lambda: agent.send("PUT", path, text, object))
     except Refused as error:
         if error.status == 409:
             return False

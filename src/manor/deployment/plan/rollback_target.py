@@ -5,12 +5,11 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from manor.client.connection import Connection
-from manor.client.snapshot import schedule_of
+from manor.client.snapshot import fetch_schedule
 from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
 from manor.features import Feature
 from manor.model.responses import RoleInfo
-from manor.model.views.services import role_state
 
 
 def previous_version(name: str, role: RoleInfo) -> str:
@@ -61,7 +60,7 @@ def failed_rollback_target(reads: Connection, name: str, role: RoleInfo) -> str 
     failed = [version for version, failure in role.failed_versions.items() if not failure.manual]
     if role.update is not None or not set(failed).intersection(role.versions):
         return None
-    state = role_state(schedule_of(reads.get("/v1/schedule")), name)
+    state = fetch_schedule(reads).state_of(name)
     previous = None if state is None else state.previous
     return previous if previous in failed and previous in role.versions else None
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final
 
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, schedule_of
+from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Done, Outcome, WaitFailed, Waiting
 from manor.http.client import Client, ClientError
@@ -15,7 +15,6 @@ from manor.model.actions import ObserveData
 from manor.model.data_observation import DataObservation
 from manor.model.role_state import LeftData
 from manor.model.rules.rollback_safety import describe_schema_change
-from manor.model.views.services import role_state
 
 # A site may be down meanwhile.
 _OBSERVED_WITHIN_S: Final = 4.0
@@ -23,7 +22,7 @@ _OBSERVED_WITHIN_S: Final = 4.0
 
 def describe_schema_since(reads: Connection, project: str, target: str) -> str | None:
     """Have the nodes take the fingerprints, and return a line about them. None for a project without volumes."""
-    state = role_state(schedule_of(reads.get("/v1/schedule")), project)
+    state = fetch_schedule(reads).state_of(project)
     if state is None:
         return None
     left = state.left_data.get(target)
@@ -58,7 +57,7 @@ def _observe(agent: Client, project: str, last_id: str) -> DataObservation:
 
 
 def _observed(project: str, last_id: str, snapshot: ClusterSnapshot) -> Outcome[DataObservation]:
-    state = role_state(snapshot.schedule, project)
+    state = snapshot.schedule.state_of(project)
     if state is None or state.data_check is None or state.data_check.latest.id == last_id:
         return Waiting("the fingerprint of the data")
     return Done(state.data_check.latest)

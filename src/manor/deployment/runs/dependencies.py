@@ -12,7 +12,7 @@ from manor.client.wait import DeadlineExceeded
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
-from manor.deployment.services import ClusterView, ServiceStatus, role_state
+from manor.deployment.services import ClusterView, ServiceStatus
 from manor.http.client import Client
 from manor.model.rules.releases import declared_role
 
@@ -40,7 +40,7 @@ class DependencyPlan:
 def dependency_graph(view: ClusterView, project: str, local: Project | None) -> Graph:
     """Return each service's dependencies, from the Compose file or else from the serving release."""
     graph: dict[str, list[Dependency]] = {}
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     slot = state.slots[state.slot] if state and state.slots else None
     if slot is not None and slot.declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)

@@ -8,7 +8,7 @@ from functools import partial
 from manor.client.conditions.runs import run_ended
 from manor.client.connection import Connection
 from manor.config.errors import ManorError
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.features import Feature, has_feature
 from manor.http.client import Client
 from manor.model.actions import ActionResult, ClaimRun
@@ -38,7 +38,7 @@ def claim_run(agent: Client, view: ClusterView, project: str, service: str, node
     result = Connection(agent).submit(ClaimRun(role=project, command=service, node=node))
     result = result or ActionResult(ok=False, error="the scheduler gave no result")
     if result.running:
-        state = role_state(view.schedule, project)
+        state = view.schedule.state_of(project)
         is_paused = state is not None and state.pause_of(service) is not None
         raise JobBusy(str(result.error), project, service, result.running, is_paused=is_paused)
     if not result.ok:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from manor.client.conditions.reports import describe_silent, unmanaged_remedy
 from manor.config.errors import ManorError
-from manor.deployment.services import ClusterView, role_state
+from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.role_state import Setup
 from manor.model.rules.nodes import machine_labels
@@ -26,7 +26,7 @@ class OneOff:
 
 def deployed_setup(view: ClusterView, project: str, service: str) -> Setup | None:
     """Return how the serving version starts a service; for one that only a running update brings, how that does."""
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     if state is None or not state.slots:
         return None
     for slot in (state.slots[state.slot], *state.slots.values()):
@@ -92,7 +92,7 @@ def per_node_volumes(view: ClusterView, project: str) -> set[str]:
 
 
 def declared_daemons(view: ClusterView, project: str) -> dict[str, Daemon]:
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     slot = state.slots.get(state.slot) if state is not None else None
     return declared_role(slot.declaration, slot.daemons, slot.commands).daemons if slot and slot.declaration else {}
 

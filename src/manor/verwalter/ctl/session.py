@@ -39,13 +39,13 @@ class Session:
             raise ClientError(f"{self.client.url}/v1/{path}: unexpected response: {error}") from error
 
     def get(self, path: str, **query: str | int | None) -> Any:
-        """GET a path below /v1, leaving out parameters that are None."""
+        """GET the whole response of a path below /v1, as `--json` prints it. Parameters that are None are left out."""
         given = {name: str(value) for name, value in query.items() if value is not None}
-        return self.client.get(f"/v1/{quote(path)}{'?' if given else ''}{urlencode(given)}")
+        return self.client.get(f"/v1/{quote(path)}{'?' if given else ''}{urlencode(given)}", object)
 
     def post(self, path: str, document: Any, node: str | None = None) -> Any:
         query = "" if node is None else f"?node={quote(node)}"
-        return self.client.send("POST", f"/v1/{path}{query}", document)
+        return self.client.send("POST", f"/v1/{path}{query}", document, object)
 
 
 def exit_status(error: ManorError) -> int:
