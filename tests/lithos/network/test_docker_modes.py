@@ -135,6 +135,8 @@ def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
     wait_until(lambda: not bypassing(), a.machine.describe)
     assert not is_open(outsider, a.address, 25), "one rule with its number closes a direct port"
     assert is_open(b, a.address, 25) and client_of(ingress[25]) == b.address
+    a.run("sh", "-ec", "iptables -R INPUT 2 -d 192.0.2.250 -p tcp --dport 25 -j REJECT")
+    assert not is_open(outsider, a.address, 25), "the policy applies to a port that is denied on another address"
     a.run("iptables", "-D", "INPUT", "2")
     wait_until(lambda: bypassing() == ["25/tcp"], "a port that is allowed only to one client")
 

@@ -58,8 +58,11 @@ def leave_denied_to_firewall(
     published: Mapping[tuple[str, int], list[Endpoint]], unallowed: Iterable[ClosedPort]
 ) -> dict[tuple[str, int], list[Endpoint]]:
     """Send a port that the firewall denies by its number to the ingress, because only then do its input rules apply."""
+    passing = without_denied(published, unallowed)
+    return {port: endpoints if port in passing else [] for port, endpoints in published.items()}
+
+
+def without_denied(ports: Iterable[tuple[str, int]], unallowed: Iterable[ClosedPort]) -> list[tuple[str, int]]:
+    """Return the ports that no rule denies by number. Only these pass the firewall's policy."""
     denied = {closed.port for closed in unallowed if closed.is_deliberate}
-    return {
-        (protocol, port): [] if f"{port}/{protocol}" in denied else endpoints
-        for (protocol, port), endpoints in published.items()
-    }
+    return [(protocol, port) for protocol, port in ports if f"{port}/{protocol}" not in denied]

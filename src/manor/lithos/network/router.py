@@ -50,7 +50,12 @@ from manor.lithos.network.listeners import (
 from manor.lithos.network.name_service import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
-from manor.lithos.network.published_ports import is_stale_udp_flow, leave_denied_to_firewall, plan_published_ports
+from manor.lithos.network.published_ports import (
+    is_stale_udp_flow,
+    leave_denied_to_firewall,
+    plan_published_ports,
+    without_denied,
+)
 from manor.lithos.network.relay_service import RelayService
 from manor.lithos.network.routing import Routes, gateway_address, plan_routes, visible_names
 from manor.lithos.network.ruleset import DIGEST_SET, TABLE, Ruleset, build_ruleset, update_commands
@@ -271,7 +276,7 @@ class Router:
             is_first = not old.ruleset.rules
             has_other_ports = (_tunnel_port(new), new.published) != (_tunnel_port(old), old.published)
             if self._config.open_firewall and (verify or is_first or has_other_ports):
-                host_firewall.open_firewall(_tunnel_port(new), new.published)
+                host_firewall.open_firewall(_tunnel_port(new), without_denied(new.published, new.unallowed))
             self._update_names(records, old, new)
             if is_first or old.udp - new.udp or set(new.dead) - set(old.dead):
                 _delete_stale_flows(routes)
