@@ -41,6 +41,8 @@ def _adapted_class(current: Any, place: str, changes: Changes) -> Any:
         owner, _, name = member_place.rpartition(".")
         if owner == place:
             setattr(current, name, _RetiredMember(member_place, retired))
+    for old, new in changes.attributes.get(place, {}).items():
+        setattr(current, old, _RenamedAttribute(f"{place}.{old}", new))
     if place in changes.dataclasses:
         current.__dataclass_fields__ = DataclassFields()
     if place in changes.forms and hasattr(current, "__struct_fields__"):
@@ -53,6 +55,8 @@ def _adapted_function(function: FunctionType, place: str, changes: Changes) -> C
     positional = code.co_varnames[: code.co_argcount]
     parameters = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
     renames = {old: new for old, new in _renames_at(place, changes) if new in parameters and old not in parameters}
+    fields = {old: new for old, new in changes.attributes.get(place, {}).items() if new in parameters}
+    renames |= fields
     forms = changes.forms.get(place, {})
     if not renames and not forms:
         return function
@@ -60,7 +64,8 @@ def _adapted_function(function: FunctionType, place: str, changes: Changes) -> C
     @functools.wraps(function)
     def call(*given: Any, **keywords: Any) -> Any:
         for old, new in renames.items():
-            if old in keywords and new not in keywords:
+            # `dataclasses.replace` also passes a field's previous value, under its new name.
+            if old in keywords and (new not in keywords or old in fields):
                 _warn(f"manor.{place}: the keyword `{old}` is deprecated; use `{new}`")
                 keywords[new] = keywords.pop(old)
         arguments = list(given)
@@ -119,6 +124,24 @@ class _RetiredMember:
         if instance is not None:
             _warn(f"manor.{self._place} is deprecated")
         return load(self._retired).__get__(instance, owner)
+
+
+class _RenamedAttribute:
+    """Stands on a class under an attribute's old name, and reads and writes the new one."""
+
+    def __init__(self, place: str, new: str) -> None:
+        self._new = new
+        self._warning = f"manor.{place} is deprecated; use `{new}`"
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is None:
+            return getattr(owner, self._new)
+        _warn(self._warning)
+        return getattr(instance, self._new)
+
+    def __set__(self, instance: object, value: object) -> None:
+        _warn(self._warning)
+        setattr(instance, self._new, value)
 
 
 class DataclassFields:

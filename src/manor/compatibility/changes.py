@@ -31,6 +31,10 @@ class Changes(NamedTuple):
     # "module:Class.removed_member", and the function, property or classmethod object in `retired/` that replaces it.
     members: Mapping[str, str] = {}
 
+    # "module:Class", and its renamed methods, properties and dataclass fields as {"old": "new"}.
+    # A struct's field cannot be renamed, because `msgspec.structs.replace` would not know the old name.
+    attributes: Mapping[str, Mapping[str, str]] = {}
+
     # The structs that were released as dataclasses, as "module:Class".
     dataclasses: Sequence[str] = ()
 
