@@ -154,7 +154,7 @@ def test_a_late_exit_leaves_the_old_release_its_own_time_to_start():
         pytest.param([], "db", 99, "v1", id="crash that outlasts the database's start"),
     ],
 )
-def test_exits_are_excused_while_something_that_it_needs_restarts(after, other, exits, version):
+def test_exits_are_ignored_while_something_that_it_needs_restarts(after, other, exits, version):
     shop = Shop(after)
     shop.deploy(web=Program(exits=exits), **{other: Program(start_s=5)})
     shop.run(4.5)
@@ -163,7 +163,7 @@ def test_exits_are_excused_while_something_that_it_needs_restarts(after, other, 
     assert shop.held and all(shop.held)
 
 
-def test_a_run_that_began_without_its_database_is_excused_when_it_ends_later():
+def test_a_run_that_began_without_its_database_is_ignored_when_it_ends_later():
     shop = Shop(["db"])
     shop.deploy(web=Program(exits=1, run_s=6), db=Program())
     assert shop.finish() == "v2"

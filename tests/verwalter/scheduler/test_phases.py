@@ -10,7 +10,7 @@ from manor.model import role_state
 from manor.model.responses import Phase, Update
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
-from tests.verwalter.scheduler.simulated_cluster import after, answer_to, simulate, site
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate, site
 
 
 def start_update(settings):
@@ -36,6 +36,23 @@ def received_update(schedule):
 def test_a_client_sees_each_phase_in_order(settings, phases):
     updates = [received_update(round.outcome.data) for round in start_update(settings).rounds(2)]
     assert [phase for phase, _ in itertools.groupby(update and update.phase for update in updates)] == [*phases, None]
+
+
+def test_a_pause_that_expires_after_the_switch_returns_to_the_old_instances():
+    def fail_new_instances(document):
+        for node in document["nodes"].values():
+            for name, instance in node["report"]["instances"].items():
+                if "web-b" in name:
+                    instance["state"] = "failed"
+
+    play = start_update("{strategy: blue-green, keep-old: 10m, on-failure: pause, pause-limit: 30s}")
+    after(play, 1)
+    edit_input(play, fail_new_instances)
+    update = received_update(play.round().outcome.data)
+    assert (update.phase, update.is_paused_by_failure) == (Phase.SWITCHED, True)
+    ended = role(after(play, 1))
+    assert (ended["version"], ended.get("update")) == ("v1", None)
+    assert ended["failed_versions"]["v2"]["reason"] == "it was paused for too long"
 
 
 def test_a_pause_keeps_the_phase():

@@ -14,6 +14,8 @@ CHANGES = Changes(
         "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
         "model.responses:ActionResult": "model.actions:ActionResult",
         "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
+        "model.rules.starts:describe_patience": "describe_initialization",
+        "model.rules.starts:describe_probation": "describe_stabilization",
         "model.schedule:Shelf": "ScheduleCache",
         "model.schedule:descent": "ancestors_of",
         "model.schedule:take_apart": "parse_result",
@@ -55,7 +57,7 @@ CHANGES = Changes(
             "volume_operations": "compatibility.retired.report_documents:volume_operations",
         },
         "model.rules.role:RoleRound": {"versions": "compatibility.retired.release_readers:as_current_versions"},
-        "model.rules.role:RoleRound.is_on_probation": {"instance": "compatibility.retired.report_documents:instance"},
+        "model.rules.role:RoleRound.is_stabilizing": {"instance": "compatibility.retired.report_documents:instance"},
         "model.views.compose:image_sources": {"release": "model.release:ReleaseSpec.read"},
         "model.views.compose:is_compose_project": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "model.views.cutover:find_cutovers": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
@@ -81,6 +83,13 @@ CHANGES = Changes(
     members={
         "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",
         "model.health.snapshot:HealthSnapshot.state_time": "compatibility.retired.schedule_readers:state_time",
+    },
+    attributes={
+        "model.rules.role:RoleRound": {
+            "disproved": "failed_daemons",
+            "is_on_probation": "is_stabilizing",
+            "slot_on_trial": "candidate_slot",
+        },
     },
     dataclasses=[
         "model.health.instance_history:Track",

@@ -146,6 +146,7 @@ CHANGES = Changes(
         "verwalter.render.service_map:RETRY_S": "verwalter.render.file_writer:RETRY_S",
         "verwalter.render.templates:Asked": "ScheduleLookups",
         "verwalter.render.templates:Failed": "TemplateError",
+        "verwalter.scheduler.roles.early_exits:is_on_trial": "awaits_availability",
         "verwalter.scheduler.roles.jobs:GAP_MINUTES_MAX": "model.cron:GAP_MINUTES_MAX",
         "verwalter.scheduler.roles.operator_actions:Action": "compatibility.retired.action_readers:Action",
         "verwalter.scheduler.roles.operator_actions:Refused": "ActionRefused",
@@ -191,6 +192,7 @@ CHANGES = Changes(
         "verwalter.volume_files:unpack": "volumes.disk.volume:unpack",
     },
     keywords={
+        "verwalter.scheduler.pauses:with_pause": {"is_on_trial": "awaits_availability"},
         "verwalter.scheduler.roles": {"this": "role"},
     },
     forms={

@@ -332,13 +332,13 @@ class Supervisor(ForegroundSupervisor):
 
         while True:
             await asyncio.sleep(check.start_interval_s if is_starting() else check.interval_s)
-            is_excused = is_starting()
+            is_in_start_period = is_starting()
             if await self._passes(process.name, check):
                 was_healthy = True
                 failures = 0
                 self._record(process.name, "running")
                 self._settle(process.name, HEALTHY, met=True)
-            elif not is_excused:
+            elif not is_in_start_period:
                 failures += 1
             if failures >= check.failures or time.monotonic() - began >= check.deadline_s:
                 self._record(process.name, "unhealthy")

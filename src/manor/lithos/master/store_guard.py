@@ -1,6 +1,6 @@
 """Watch the stores of a cluster's databases, and stop a changed one that starts empty beside its data.
 
-A container is on trial if its service has used a store with data under another config. It is not ready until it passes.
+If a service has used a store with data under another config, its container must pass a trial run to become ready.
 One that fails is killed, because Redis would save at a gentler stop, and it is not started again. The leader sees
 `starts_empty` and rolls back. See `lithos/stores/`.
 """
@@ -109,7 +109,7 @@ class StoreGuard:
     # --- while it runs ------------------------------------------------------------------------------------------------
 
     async def watch(self, record: Record, stores_changed: Callable[[], None], *, is_adopted: bool) -> None:
-        """Try a container if it is on trial, and then record its stores until it exits."""
+        """Give a container its trial run if it needs one, and then record its stores until it exits."""
         self._stores.pop(record.name, None)
         judge = await self._resume_trial(record) if is_adopted else self._judges.pop(record.id, None)
         if judge is not None:
@@ -245,7 +245,7 @@ class StoreGuard:
     # --- after its exit -----------------------------------------------------------------------------------------------
 
     def settle(self, record: Record) -> None:
-        """Undo what a container has done to the old files, if it has exited on trial. Raises OSError."""
+        """Undo what a container has done to the old files, if it has exited in its trial run. Raises OSError."""
         judge = self._judges.pop(record.id, None)
         if judge is not None:
             judge.close()

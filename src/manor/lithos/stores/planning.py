@@ -1,4 +1,4 @@
-"""Decide whether a container that is about to start is on trial, and for which data. It blocks, and raises OSError."""
+"""Decide whether a container needs a trial run when it starts, and for which data. It blocks, and raises OSError."""
 
 from __future__ import annotations
 

@@ -7,36 +7,34 @@ become ready. Without that evidence it has the whole `up-timeout`, as has every 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Final
 
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.reports import Instance
+from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import reported_instances
-
-_SLOWER_START: Final = 2  # times its predecessor's, which did not have to share the CPU with another instance
-_MARGIN_MS: Final = 5_000
+from manor.model.rules.starts import reported_instances, slowest_start_ms
 
 
 def note_failing_checks(role: RoleRound, update: Update) -> None:
-    """Add the daemons whose new instances evidently fail their health check to `disproved`."""
-    is_judged = not update.backward and update.paused_ts is None
+    """Add the daemons whose new instances evidently fail their health check to `failed_daemons`."""
+    is_judged = update.phase is not Phase.REVERTING and not update.is_paused
     daemons = role.changed_daemons(update.target) if is_judged else []
     unready = {daemon: found for daemon in daemons if (found := list(_listening_but_unready(role, update, daemon)))}
     if unready and _is_another_down(role, unready):
         unready = {}
     update.unready_ts = {daemon: update.unready_ts.get(daemon, role.now) for daemon in unready}
     for daemon, instances in unready.items():
-        evident_at = update.unready_ts[daemon] + _SLOWER_START * update.predecessors[daemon].start_ms + _MARGIN_MS
+        limit_ms = slowest_start_ms(update.predecessors[daemon].start_ms, has_volume=False)
+        evident_at = update.unready_ts[daemon] + limit_ms
         if role.now < evident_at:
             role.wake(evident_at)
             continue
         for host, instance in instances:
             if instance.check_failed:
                 remedy = "if it only needs longer, raise its `start_period`"
-                role.disproved.setdefault(daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
+                role.failed_daemons.setdefault(daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
 
 
 def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Instance]]:

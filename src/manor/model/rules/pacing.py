@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from enum import Enum
 
 from manor.model.declaration import Update
+from manor.model.responses import Phase
 from manor.model.rules.handover import awaits_successor
 from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, successors
 from manor.model.rules.role import RoleRound, other_slot
@@ -84,7 +85,9 @@ def starts_ahead(role: RoleRound, daemon: str) -> int:
     Each node of the old instances holds one extra at some time during an update anyway.
     """
     update = role.state.update
-    if update is None or update.backward or daemon in role.hosts or update_order(role, daemon) is not Order.START_FIRST:
+    if update is None or update.phase is Phase.REVERTING:
+        return 0
+    if daemon in role.hosts or update_order(role, daemon) is not Order.START_FIRST:
         return 0
     process = role.released_daemon(daemon, update.target)
     if process is None or not process.start_ahead or role.declaration.update.max_surge is not None:
@@ -140,7 +143,7 @@ def _split(
     growing = state.slot if update is None else update.growing
     shrinking = other_slot(growing)
     grown, left = sum(placed[growing].values()), sum(placed[shrinking].values())
-    if update is None or update.switched_ts is not None:
+    if update is None or update.phase is Phase.SWITCHED:
         goal = wanted
     if stops_first(role, daemon):
         if goal and update_order(role, daemon) is Order.STOP_ALL_FIRST:
@@ -158,7 +161,7 @@ def _split(
     elif update is None:
         grows, shrinks = wanted, 0
     elif update_order(role, daemon) is Order.SIDE_BY_SIDE:
-        grows, shrinks = (wanted, 0) if update.backward else (goal, wanted)
+        grows, shrinks = (wanted, 0) if update.phase is Phase.REVERTING else (goal, wanted)
     elif any(daemon not in slot.daemons for slot in state.slots.values()):
         grows, shrinks = max(goal, min(grown, wanted)), wanted - goal
         if left > shrinks and awaits_successor(role, daemon):
@@ -169,7 +172,8 @@ def _split(
         unavailable = settings.max_unavailable.of(wanted)
         surge = max(surge, starts_ahead(role, daemon))
         grows, shrinks = pace(wanted, grown, left, goal, ready, surge=surge, unavailable=unavailable)
-    if update is not None and update.backward:  # a failed version never grows again, even if more are wanted now
+    # A failed version never grows again, even if more instances are wanted now.
+    if state.phase is Phase.REVERTING:
         shrinks = min(shrinks, left)
     both = {shrinking: shrinks, growing: grows}
     return {slot: n if daemon in state.slots[slot].daemons else 0 for slot, n in both.items() if slot in state.slots}

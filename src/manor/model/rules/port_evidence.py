@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from manor.model.ingress.routes import long_route, parse_domain, parse_published, required_ports
 from manor.model.network.expected_ports import EPHEMERAL_PORTS, ExpectedPorts, ListeningPorts
 from manor.model.reports import Instance
+from manor.model.responses import Phase
 from manor.model.role_state import Predecessor, Update
 from manor.model.rules.nodes import READY
 from manor.model.rules.pacing import stops_first
@@ -29,14 +30,14 @@ class _Fault(NamedTuple):
 def note_ports(role: RoleRound) -> None:
     """Record where the old instances listen, and set `wrong_ports` for the new ones.
 
-    One that has left its predecessor's port for another is `disproved`, whatever it may do to a volume. One that
-    listens at localhost is not, because images run a private server there while they upgrade their data.
+    One that has left its predecessor's port for another has failed, whatever it may do to a volume. One that
+    listens at localhost has not, because images run a private server there while they upgrade their data.
     """
     state = role.state
     if state.update is not None:
         _note_predecessors(role, state.update)
     suspected = {}
-    for daemon in role.changed_daemons(role.slot_on_trial) if role.slot_on_trial else ():
+    for daemon in role.changed_daemons(role.candidate_slot) if role.candidate_slot else ():
         fault = _find_fault(role, daemon)
         if fault is None:
             continue
@@ -47,7 +48,7 @@ def note_ports(role: RoleRound) -> None:
         if role.now >= evident_at:
             role.wrong_ports[daemon] = fault.text
             if predecessor.ports and not fault.is_at_localhost:
-                role.disproved[daemon] = fault.text
+                role.failed_daemons[daemon] = fault.text
         else:
             role.wake(evident_at)
     state.wrong_port_ts = suspected
@@ -55,7 +56,7 @@ def note_ports(role: RoleRound) -> None:
 
 def expected_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
     """Return where the daemon's new instances must listen, or None if anywhere will do."""
-    slot = role.slot_on_trial
+    slot = role.candidate_slot
     if slot is None or role.is_unchanged(daemon) or daemon not in role.state.slots[slot].daemons:
         return None
     process = role.released_daemon(daemon, slot)
@@ -88,7 +89,7 @@ def returning_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
     """
     update = role.state.update
     ports = tuple(port for port in _predecessor(role, daemon).ports if port not in EPHEMERAL_PORTS)
-    if update is None or not update.backward or not ports or not stops_first(role, daemon):
+    if update is None or update.phase is not Phase.REVERTING or not ports or not stops_first(role, daemon):
         return None
     return ExpectedPorts(inherited=ports, known=ports)
 
@@ -126,11 +127,11 @@ def _find_fault(role: RoleRound, daemon: str) -> _Fault | None:
     """Describe a new instance that listens elsewhere. A database may do that while it prepares its data."""
     expected = expected_ports(role, daemon)
     update = role.state.update
-    if expected is None or role.slot_on_trial is None:
+    if expected is None or role.candidate_slot is None:
         return None
     if daemon in role.state.databases and (update is None or may_convert_data(role, update, daemon)):
         return None
-    for _, instance in reported_instances(role, daemon, role.slot_on_trial):
+    for _, instance in reported_instances(role, daemon, role.candidate_slot):
         ports = _ports_of(instance)
         if instance.state == "starting" and expected.listens_elsewhere(ports):
             is_at_localhost = any(port in ports.loopback for port in expected.missing(ports))

@@ -12,15 +12,19 @@ import msgspec
 from manor.model.declaration import OF_THE_ROLE, Daemon, Role
 from manor.model.release import ServiceRecord
 from manor.model.reports import Instance
+from manor.model.responses import Phase
 from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
 from manor.model.versions import Versions
 from manor.volumes.pin import VolumePin
 
-_PROBATION_PER_RESTART_MS: Final = 3_000
-_PROBATION_RESTARTS_MAX: Final = 4
-_FIRST_PROBATION_MAX_MS: Final = 30_000  # one crash may be a long wait for a database that has timed out
+# After a crash, an instance counts as available only at the end of a stabilization window, which grows with restarts.
+_WINDOW_PER_RESTART_MS: Final = 3_000
+_WINDOW_RESTARTS_MAX: Final = 4
+
+# The first window is capped, because one late crash may only be a wait for a database that has timed out.
+_FIRST_WINDOW_MAX_MS: Final = 30_000
 
 
 @dataclass(slots=True)
@@ -57,8 +61,10 @@ class RoleRound:
     up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
     awaits_majority: bool = False  # before a job starts; not where a minority may lead
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
-    wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> where it listens instead
-    disproved: dict[str, str] = field(default_factory=dict, kw_only=True)  # daemon -> why it gets no more time to start
+
+    # By daemon: where its new instances listen instead of the expected port, and why they get no more time to start.
+    wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)
+    failed_daemons: dict[str, str] = field(default_factory=dict, kw_only=True)
 
     @property
     def declaration(self) -> Role:
@@ -72,21 +78,22 @@ class RoleRound:
     @property
     def incoming_version(self) -> str | None:
         """Return the other version that an update is moving forward to, if there is one."""
-        update, slots = self.state.update, self.state.slots
-        if update is None or update.backward or slots[update.target].version == slots[update.source].version:
+        update = self.state.update
+        if update is None or update.phase is Phase.REVERTING:
             return None
-        return slots[update.target].version
+        target = self.state.slots[update.target].version
+        return None if target == self.state.slots[update.source].version else target
 
     @property
     def is_leaving_bad_release(self) -> bool:
         """Return whether a watch is rolling back.
 
-        The old release has proved itself, and every second costs requests.
+        The old release is known to work, and every second costs requests.
         """
         return self.state.watch is not None and self.state.watch.is_rolling_back
 
     @property
-    def slot_on_trial(self) -> str | None:
+    def candidate_slot(self) -> str | None:
         """Return the slot whose instances have yet to show that they work. The target of a rollback has done so."""
         update = self.state.update
         if update is None:
@@ -152,7 +159,8 @@ class RoleRound:
             self.role = msgspec.structs.replace(
                 self.role,
                 daemons=outgoing.daemons | self.role.daemons,
-                update=outgoing.update if update.backward else self.role.update,  # undo it by the same strategy
+                # An update is undone by its own strategy.
+                update=outgoing.update if update.phase is Phase.REVERTING else self.role.update,
             )
 
     def suffix(self, daemon: str, slot: str) -> str:
@@ -243,7 +251,7 @@ class RoleRound:
                     and instance.state in (READY, COMPLETED)
                     and instance.image in ("", setup.image)
                 ):
-                    if min_age and not age_ms and self.is_on_probation(daemon, slot, instance):
+                    if min_age and not age_ms and self.is_stabilizing(daemon, slot, instance):
                         continue
                     total += self._is_old(instance.since, min_age)
                     of_any_age += 1
@@ -251,19 +259,19 @@ class RoleRound:
             return total
         return of_any_age if 0 < total < of_any_age and self._needs_min_age_once(daemon, slot) else total
 
-    def is_on_probation(self, daemon: str, slot: str, instance: Instance) -> bool:
+    def is_stabilizing(self, daemon: str, slot: str, instance: Instance) -> bool:
         """Return whether a new instance has crashed, and has yet to run clearly longer than it did then."""
         crashed_after_ms = instance.crashed_after_ms
-        if not crashed_after_ms or instance.state != READY or slot != self.slot_on_trial:
+        if not crashed_after_ms or instance.state != READY or slot != self.candidate_slot:
             return False
         process = self.released_daemon(daemon, slot)
         if process is None or process.named_ports is None:
             return False
-        restarts = min(instance.restarts, _PROBATION_RESTARTS_MAX)
-        probation_ms = crashed_after_ms * 3 // 2 + restarts * _PROBATION_PER_RESTART_MS
+        restarts = min(instance.restarts, _WINDOW_RESTARTS_MAX)
+        window_ms = crashed_after_ms * 3 // 2 + restarts * _WINDOW_PER_RESTART_MS
         if restarts <= 1:
-            probation_ms = min(probation_ms, _FIRST_PROBATION_MAX_MS)
-        return not self._is_old(instance.since, probation_ms)
+            window_ms = min(window_ms, _FIRST_WINDOW_MAX_MS)
+        return not self._is_old(instance.since, window_ms)
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
         process = self.released_daemon(daemon, slot)

@@ -7,18 +7,31 @@ from typing import Final
 
 from manor.model.release import ServiceRecord
 from manor.model.reports import Instance, cannot_start
+from manor.model.responses import Phase
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 
-RESTARTS_MAX: Final = 2  # it may have started before its database; more is a crash loop
-STARTED_AFTER_MS: Final = 60_000  # how long a dependency that only has to be started may take to become ready
+# An instance may have started before its database. More restarts than this are a crash loop.
+RESTARTS_MAX: Final = 2
+
+# How long a dependency that only has to be started may take to become ready.
+STARTED_AFTER_MS: Final = 60_000
+_START_MARGIN_MS: Final = 5_000
+
+
+def slowest_start_ms(predecessor_ms: int, *, has_volume: bool) -> int:
+    """Return how long a healthy successor may need to start, given how long its predecessor took.
+
+    One without a volume gets more time, because it usually shares the CPU with its predecessor, and no request waits.
+    """
+    return int(predecessor_ms * (1.5 if has_volume else 2)) + _START_MARGIN_MS
 
 
 def final_failure(role: RoleRound, slot: str) -> str | None:
     """Describe a new instance that has failed for good, or can never become ready, so that waiting is of no use."""
     for daemon in role.changed_daemons(slot):
-        if fault := role.disproved.get(daemon) or role.wrong_ports.get(daemon):
+        if fault := role.failed_daemons.get(daemon) or role.wrong_ports.get(daemon):
             return f"{daemon} {fault}"
         for host, instance in reported_instances(role, daemon, slot):
             error = instance.error
@@ -58,7 +71,7 @@ def is_database_initializing(role: RoleRound, *, besides: str) -> bool:
     return any(daemon != besides and daemon in role.state.databases for daemon, _ in _initializing(role))
 
 
-def describe_patience(role: RoleRound, daemon: str) -> str:
+def describe_initialization(role: RoleRound, daemon: str) -> str:
     """Return what an update waits for while `daemon` is initializing."""
     update = role.state.update
     assert update is not None
@@ -77,19 +90,19 @@ def describe_patience(role: RoleRound, daemon: str) -> str:
     return f"{daemon} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role.name}` aborts"
 
 
-def describe_probation(role: RoleRound) -> str | None:
+def describe_stabilization(role: RoleRound) -> str | None:
     """Return what the role waits for if a new instance runs again after a crash."""
-    slot = role.slot_on_trial
+    slot = role.candidate_slot
     if slot is None:
         return None
     for daemon in role.changed_daemons(slot):
-        if any(role.is_on_probation(daemon, slot, instance) for _, instance in reported_instances(role, daemon, slot)):
+        if any(role.is_stabilizing(daemon, slot, instance) for _, instance in reported_instances(role, daemon, slot)):
             return f"{daemon} to stay up after a crash"
     return None
 
 
 def overdue_daemon(role: RoleRound) -> str | None:
-    """Return such a daemon once it has taken longer than any other may, or listens on the wrong port."""
+    """Return an initializing daemon once it has taken longer than any other may, or listens on the wrong port."""
     update = role.state.update
     if update is None or (update.awaits_data and update.kept_because is None):
         return None
@@ -120,10 +133,10 @@ def has_waited_for_start(role: RoleRound, daemon: str, dependency: str) -> bool:
 def _initializing(role: RoleRound) -> Iterator[tuple[str, int]]:
     """Yield the daemon and the start time of each instance that is awaited without a time limit."""
     update = role.state.update
-    if update is None or update.backward:
+    if update is None or update.phase is Phase.REVERTING:
         return
     for daemon in role.changed_daemons(update.target):
-        if daemon in role.disproved:
+        if daemon in role.failed_daemons:
             continue
         if not may_convert_data(role, update, daemon) and not _is_restarting(role, update, daemon):
             continue

@@ -188,8 +188,8 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         if role.declaration.update.on_failure == "pause":
             return "; a failed update needs `manor rollback`"
         process = role.released_daemon(service, role.state.slot)
-        is_patient = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
-        if not is_patient:
+        may_convert_data = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
+        if not may_convert_data:
             return ", also for the rollback of a crash"
         if self._is_observable(service):
             return ", also for the rollback of a crash, or of a hang if that is safe"

@@ -29,17 +29,17 @@ def with_pause(
     reports: Reports,
     now: int,
     *,
-    is_on_trial: bool = False,
+    awaits_availability: bool = False,
 ) -> lithos.Service:
     """Return the service with the pause that begins or continues.
 
     Args:
         allowed: the role's settings for one.
-        is_on_trial: an update replaces the service, and no new instance has stayed up yet.
+        awaits_availability: an update replaces the service, and no new instance has stayed up yet.
     """
     if allowed is None or previous is None or not previous.backends.keys() <= reports.keys():
         return service
-    state, since = _next_state(service, previous, now, is_on_trial=is_on_trial)
+    state, since = _next_state(service, previous, now, awaits_availability=awaits_availability)
     if state in (PauseState.RUNNING, PauseState.FAILED):
         return replace(service, pause_failed=state is PauseState.FAILED)
     pause = replace(allowed, has_stopped=state is PauseState.STARTING, since=since)
@@ -49,15 +49,15 @@ def with_pause(
 
 
 def _next_state(
-    service: lithos.Service, previous: lithos.Service, now: int, *, is_on_trial: bool
+    service: lithos.Service, previous: lithos.Service, now: int, *, awaits_availability: bool
 ) -> tuple[PauseState, int]:
     """Return the state of the service's pause, and from when its time counts."""
     before = pause_state(previous)
     is_ready = _is_ready(service)
     waiting = PauseState.STOPPING if _is_draining(service) else PauseState.STARTING
-    if is_ready and (not is_on_trial or previous.pause is None):
+    if is_ready and (not awaits_availability or previous.pause is None):
         return PauseState.RUNNING, now
-    if not is_ready and _begins_pause(service, previous, is_on_trial=is_on_trial):
+    if not is_ready and _begins_pause(service, previous, awaits_availability=awaits_availability):
         return waiting, now
     if previous.pause is None:
         return before, now
@@ -71,11 +71,11 @@ def _next_state(
     return before, previous.pause.since
 
 
-def _begins_pause(service: lithos.Service, previous: lithos.Service, *, is_on_trial: bool) -> bool:
+def _begins_pause(service: lithos.Service, previous: lithos.Service, *, awaits_availability: bool) -> bool:
     """Return whether a pause begins, or begins again, for a service without a ready instance."""
     if pause_state(previous) is not PauseState.RUNNING and _entries(service) - _entries(previous):
         return True
-    is_planned = _is_withdrawn(service, previous) or (is_on_trial and _is_ready(previous))
+    is_planned = _is_withdrawn(service, previous) or (awaits_availability and _is_ready(previous))
     return is_planned and bool(previous.ports or previous.listens)
 
 

@@ -141,9 +141,9 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     services |= _with_instance_ips(sticky, previous, _first_wins([numbers, previous_numbers]))
     reports = {name: host.instances for name, host in hosts.items()}
     for name, service in services.items():
-        allowed, is_on_trial = _allowed_pause(data, name)
+        allowed, awaits_availability = _allowed_pause(data, name)
         services[name] = with_pause(
-            service, previous.get(name), allowed, reports, document["now"], is_on_trial=is_on_trial
+            service, previous.get(name), allowed, reports, document["now"], awaits_availability=awaits_availability
         )
     nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
@@ -219,7 +219,7 @@ def _request_ports(service: _Declared) -> tuple[int, ...]:
 
 
 def _allowed_pause(data: Mapping[str, Any], service: str) -> tuple[lithos.Pause | None, bool]:
-    """Return the settings of a pause, and whether the service's successor is on trial."""
+    """Return the settings of a pause, and whether the service's successor has yet to become available."""
     role, _, daemon = service.partition("/")
     settings = found_at(data, "roles", role, "allowed_pauses", daemon)
     if settings is not None:

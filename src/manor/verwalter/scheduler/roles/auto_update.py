@@ -7,6 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from manor.model.declaration import Pin
+from manor.model.responses import Phase
 from manor.model.role_state import Slot
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles import jobs, rollback, slots
@@ -66,13 +67,12 @@ def will_join(role: RoleRound, partner: RoleRound) -> bool:
     if version not in role.versions.usable or version == role.state.version or role.incoming_version is not None:
         return False
     failure = role.state.failed.get(version)
-    return update.switched_ts is None and (failure is None or failure.ts < update.started_ts)
+    return update.phase is not Phase.SWITCHED and (failure is None or failure.ts < update.started_ts)
 
 
 def _begin_when_idle(role: RoleRound, version: str, why: str, *, auto: bool) -> None:
     state = role.state
-    if state.update is not None and state.update.backward and slots.is_lost(role):
-        slots.finish(role, state.update.source)  # the old version does not come up either
+    slots.end_hopeless_revert(role)
     if state.update is None and not _is_migrating(role):
         role.say(f"update {state.version} -> {version} ({why})")
         state.failed.pop(version, None)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from manor.model.responses import Phase
 from manor.model.role_state import EmptyPermission
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import reported_instances
@@ -102,7 +103,7 @@ def successions(role: RoleRound) -> dict[str, Succession]:
         if role.total(daemon) == 1 and _may_have_left_data(role, daemon) and (stores := _last_stores(role, [daemon])):
             found[daemon] = Succession(stores=stores)
     update = state.update
-    if update is not None and not update.backward and state.databases:
+    if update is not None and update.phase is not Phase.REVERTING and state.databases:
         before = state.slots[update.source].daemons
         removed = tuple(sorted(state.databases.keys() & before.keys() - state.slots[update.target].daemons.keys()))
         for daemon in role.changed_daemons(update.target):
@@ -140,7 +141,7 @@ def _last_stores(role: RoleRound, daemons: Sequence[str]) -> dict[str, tuple[Sto
 def find_empty_start(role: RoleRound) -> EmptyStart | None:
     """Return a new daemon whose server has started empty beside its data, and what its node says about that."""
     update = role.state.update
-    if update is None or update.backward:
+    if update is None or update.phase is Phase.REVERTING:
         return None
     permitted = role.state.empty_permission.daemons if role.state.empty_permission else ()
     for daemon in role.changed_daemons(update.target):

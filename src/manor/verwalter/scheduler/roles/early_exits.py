@@ -4,7 +4,7 @@ One exit is enough, except:
 
 - Each of several instances must have exited: one may hold a lock for an upgrade, and make the others fail.
 - A run does not count if it began while the update had a dependency or a database down. Any other server may be an
-  undeclared dependency, but it may also wait for this daemon, so it excuses only `RESTARTS_MAX` runs.
+  undeclared dependency, but it may also wait for this daemon, so only `RESTARTS_MAX` runs are ignored for it.
 - An instance may restart `RESTARTS_MAX` times if it has served. So may one that can be upgrading its data, if it is a
   database or has run for longer than connections wait.
 
@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.model.reports import Instance
+from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.nodes import COMPLETED
 from manor.model.rules.pacing import stops_first
@@ -28,30 +29,32 @@ _REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance tha
 _STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
 
 
-def is_on_trial(role: RoleRound, daemon: str) -> bool:
+def awaits_availability(role: RoleRound, daemon: str) -> bool:
     """Return whether an update replaces the daemon, and none of its new instances has shown that it stays up."""
     update = role.state.update
-    if update is None or update.backward or update.rollback or daemon not in role.changed_daemons(update.target):
+    if update is None or update.phase is Phase.REVERTING or update.rollback:
+        return False
+    if daemon not in role.changed_daemons(update.target):
         return False
     return not role.ready(daemon, update.target, role.placed(daemon, update.target))
 
 
 def note_exits(role: RoleRound) -> None:
-    """Record the starts that are excused, and add the daemons that have exited too often to `disproved`."""
+    """Record the starts to ignore, and add the daemons that have exited too often to `failed_daemons`."""
     update = role.state.update
     assert update is not None
     for daemon in role.changed_daemons(update.target):
         if not _is_judged(role, update, daemon):
             continue
-        excused = max(update.excused_starts.get(daemon, 0), _excusable_starts(role, update, daemon))
-        if excused:
-            update.excused_starts[daemon] = excused
+        ignored = max(update.excused_starts.get(daemon, 0), _ignorable_starts(role, update, daemon))
+        if ignored:
+            update.excused_starts[daemon] = ignored
         failed = _failed_instances(role, update, daemon)
         if len(failed) < sum(role.placed(daemon, update.target).values()):
             continue
-        if sum(map(_count_exits, failed)) > excused + _tolerated_exits(role, update, daemon, failed):
+        if sum(map(_count_exits, failed)) > ignored + _tolerated_exits(role, update, daemon, failed):
             fault = "keeps exiting" if daemon in update.served else "exited before it was ready"
-            role.disproved[daemon] = f"{fault}, with status {failed[0].exit_status}"
+            role.failed_daemons[daemon] = f"{fault}, with status {failed[0].exit_status}"
 
 
 def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
@@ -62,10 +65,10 @@ def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
     before = role.state.slots[update.source].daemons.get(daemon)
     if before is None or before == role.state.slots[update.target].daemons[daemon]:
         return False
-    return is_on_trial(role, daemon) and stops_first(role, daemon) and not role.placed(daemon, update.source)
+    return awaits_availability(role, daemon) and stops_first(role, daemon) and not role.placed(daemon, update.source)
 
 
-def _excusable_starts(role: RoleRound, update: Update, daemon: str) -> int:
+def _ignorable_starts(role: RoleRound, update: Update, daemon: str) -> int:
     """Return how many of its starts so far may fail because of the daemons that the update has down now."""
     down = {
         other

@@ -11,6 +11,7 @@ from manor.model import actions
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import EVERY_SERVICE, Maintenance
+from manor.model.responses import Phase
 from manor.model.role_state import ClusterState, Failure, Override, RoleState, Update, schedule_key
 from manor.model.rules import one_writer
 from manor.model.rules.role import RoleRound
@@ -65,18 +66,11 @@ def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
 
 def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
     version, state = _usable(role, action.version), role.state
-    if state.update is not None and state.update.switched_ts is not None:
-        slots.finish(role, state.update.target)  # the old side of a blue-green update has had its time
-    if state.update is not None and state.update.backward and slots.is_lost(role):
-        slots.finish(role, state.update.source)
-    if version not in (state.version, role.incoming_version) and _can_only_go_forward(role, version):
-        has_come_up = not awaits_fix(role)
-        _force_version(role, actions.ForceVersion(role=role.name, version=role.incoming_version))
-        if not has_come_up:  # so that no rollback leads to it
-            slots.reject(role, state.version, Failure(ts=role.now, reason=f"replaced by {version}", manual=True))
+    _end_lingering_update(role)
+    _supersede_failed_update(role, version)
     if state.update is not None and slots.has_served(role):
         source, target = (state.slots[slot].version for slot in (state.update.source, state.update.target))
-        if state.update.backward:
+        if state.update.phase is Phase.REVERTING:
             raise ActionRefused(f"a rollback to {source} is running; wait until it ends, or see `manor status`")
         remedy = f"revert it with `manor rollback -p {role.name}`, or wait for its end"
         raise ActionRefused(f"an update to {target} is running; {remedy}")
@@ -88,14 +82,26 @@ def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
     return text
 
 
-def _can_only_go_forward(role: RoleRound, version: str) -> bool:
-    """Return whether an update has failed, and a rollback might harm the data or take it away from a service."""
-    update = role.state.update
-    if role.incoming_version is not None and awaits_fix(role):
-        return version_key(version) > version_key(role.incoming_version)
-    if update is None or update.paused_ts is None or update.reason is None or role.incoming_version is None:
-        return False
-    return rollback.volume_obstacle(role, role.state.version) is not None
+def _end_lingering_update(role: RoleRound) -> None:
+    """End an update that only keeps blue-green's old instances, or reverts to a version that does not come up."""
+    if role.state.phase is Phase.SWITCHED:
+        slots.finish(role, role.state.slot)
+    slots.end_hopeless_revert(role)
+
+
+def _supersede_failed_update(role: RoleRound, version: str) -> None:
+    """Force a failed update to its end so that `version` can follow, if a rollback might harm or hide the data."""
+    state = role.state
+    incoming = role.incoming_version
+    if state.update is None or incoming is None or version in (state.version, incoming):
+        return
+    if awaits_fix(role):
+        if version_key(version) > version_key(incoming):
+            _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
+            # It has never come up, so no rollback may lead to it.
+            slots.reject(role, incoming, Failure(ts=role.now, reason=f"replaced by {version}", manual=True))
+    elif state.update.is_paused_by_failure and rollback.volume_obstacle(role, state.version) is not None:
+        _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
 
 
 def _force_version(role: RoleRound, action: actions.ForceVersion) -> str:
@@ -124,17 +130,17 @@ def _running(role: RoleRound) -> Update:
 
 def _pause(role: RoleRound, _action: actions.Pause) -> str:
     update = _running(role)
-    if update.paused_ts is not None or update.switched_ts is not None:
-        raise ActionRefused(
-            "the update is paused already" if update.paused_ts is not None else "the update has switched over"
-        )
+    if update.is_paused:
+        raise ActionRefused("the update is paused already")
+    if update.phase is Phase.SWITCHED:
+        raise ActionRefused("the update has switched over")
     update.paused_ts, update.reason = role.now, None
     return "update paused"
 
 
 def _resume(role: RoleRound, _action: actions.Resume) -> str:
     update = _running(role)
-    if update.paused_ts is None:
+    if not update.is_paused:
         raise ActionRefused("the update is not paused")
     update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, role.now
     return "update resumed"
@@ -142,7 +148,7 @@ def _resume(role: RoleRound, _action: actions.Resume) -> str:
 
 def _revert(role: RoleRound, _action: actions.Revert) -> str:
     update = _running(role)
-    if update.backward:
+    if update.phase is Phase.REVERTING:
         raise ActionRefused("the update is being rolled back already")
     source = role.state.slots[update.source].version
     rollback.revert_update(role, None)
@@ -295,10 +301,7 @@ def _migrate(role: RoleRound, action: actions.Migrate) -> str:
         raise ActionRefused(f"the current version is {state.version}; deploy again")
     if not unmigrated_volumes(role):
         return "the migrations have run already"
-    if state.update is not None and state.update.switched_ts is not None:
-        slots.finish(role, state.update.target)  # the old side of a blue-green update has had its time
-    if state.update is not None and state.update.backward and slots.is_lost(role):
-        slots.finish(role, state.update.source)  # it may be down for lack of these migrations
+    _end_lingering_update(role)
     if state.preparing_ts is not None or (state.update is not None and state.update.only_migrations):
         return "the migrations are running already"
     if state.update is not None:

@@ -12,6 +12,7 @@ from manor.delivery.project_section import PROJECT_KEY
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
 from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.responses import Phase
 from manor.model.role_errors import RoleError
 from manor.model.role_state import Failure, Setup, plain
 from manor.model.rules import pacing
@@ -26,7 +27,7 @@ from manor.model.schedule import found_at
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
-from manor.verwalter.scheduler.roles.early_exits import is_on_trial
+from manor.verwalter.scheduler.roles.early_exits import awaits_availability
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
@@ -165,7 +166,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
             if one.command or one.restore
         },
         "setup_only": role.is_setup_release(state.version),
-        "given_up": role.wrong_ports if role.slot_on_trial else None,
+        "given_up": role.wrong_ports if role.candidate_slot else None,
         "restart_error": state.restart_error,
         "maintenance_services": sorted(filter(state.maintenance.covers, declaration.daemons)),
         "declared_by": "release" if role.from_release else None,
@@ -254,7 +255,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
         name: {
             "max_wait_s": release.max_wait_s,
             "clients": [f"{role.name}/{client}" for client in sorted(daemons) if name in daemons[client].after],
-            **({"is_on_trial": True} if is_on_trial(role, name) else {}),
+            **({"is_on_trial": True} if awaits_availability(role, name) else {}),
         }
         for name in sorted(state.slots[slot].daemons)
         if role.wanted.get(name) or any(role.hosts.get(name, {}).values())
@@ -269,15 +270,15 @@ def _update(role: RoleRound) -> dict[str, Any]:
         "from": role.state.slots[update.source].version,
         "to": role.state.slots[update.target].version,
         "step": f"run {step.run}" if step.run is not None else f"share {step.share:g}%",
-        "direction": "backward" if update.backward else "forward",
-        "paused": update.paused_ts is not None,
+        "direction": "backward" if update.phase is Phase.REVERTING else "forward",
+        "paused": update.is_paused,
         "waits_for": role.waits_for,
     }
     if update.rollback:
         shown["rollback"] = True
     if update.is_holding:
         shown["holding"] = True
-    if update.kept_because is not None and not update.backward:
+    if update.kept_because is not None and update.phase is not Phase.REVERTING:
         shown |= {"unready": update.unready, "kept_because": update.kept_because}
         if update.unready is not None:
             shown["unready_entry"] = role.entry(update.unready, update.target)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from manor.model.responses import Phase
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.role import RoleRound
 
@@ -16,7 +17,7 @@ PREPARED_WITHIN: Final = 0.5  # of `up-timeout`; then the start does the rest
 def upcoming_images(role: RoleRound) -> dict[str, str]:
     """Return the images to prepare during the update, by daemon."""
     update = role.state.update
-    if update is None or update.backward or role.sandbox is None:
+    if update is None or update.phase is Phase.REVERTING or role.sandbox is None:
         return {}
     setups, declared = role.state.slots[update.target].daemons, role.declaration.daemons
     return {

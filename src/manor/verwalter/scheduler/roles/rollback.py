@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from manor.model.responses import Phase
 from manor.model.role_state import Failure
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import any_cannot_start
@@ -22,7 +23,7 @@ def rollback_target(role: RoleRound) -> str | None:
     state, update = role.state, role.state.update
     if update is not None and not update.rollback:
         return state.slots[update.source].version
-    if update is not None and update.switched_ts is None:
+    if update is not None and update.phase is not Phase.SWITCHED:
         return state.slots[update.growing].version
     broken = {version for version, failure in state.failed.items() if not (failure.manual or failure.dead_nodes)}
     return next(
@@ -33,12 +34,12 @@ def rollback_target(role: RoleRound) -> str | None:
 def roll_back(role: RoleRound) -> None:
     """Roll back at an operator's request. Repeating it while it is under way changes nothing."""
     update = role.state.update
-    if update is not None and not (update.rollback and update.switched_ts is not None):
-        if not update.backward and not update.rollback:
+    if update is not None and not (update.rollback and update.phase is Phase.SWITCHED):
+        if update.phase is not Phase.REVERTING and not update.rollback:
             revert_update(role, None)
         return
     for member in [role, *(one for one in role.partners if one.state.version == role.state.version)]:
-        if member.state.update is not None and member.state.update.switched_ts is not None:
+        if member.state.update is not None and member.state.phase is Phase.SWITCHED:
             slots.finish(member, member.state.update.target)
         if member.state.update is None and (version := rollback_target(member)) is not None:
             _return_to(member, version)
@@ -65,7 +66,8 @@ def _returning_roles(role: RoleRound, version: str) -> list[RoleRound]:
 
 
 def _return_to(role: RoleRound, version: str, failure: Failure | None = None) -> None:
-    role.state.failed.pop(version, None)  # an earlier attempt says nothing about this one
+    # An earlier failure of this version says nothing about the new attempt.
+    role.state.failed.pop(version, None)
     slots.begin(role, version)
     if (update := role.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
@@ -81,7 +83,8 @@ def fail_update(role: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
     assert update is not None
     if lost := _volumes_on_dead_nodes(role):
         why += "".join(f"; volume {volume} is on {host}, which is dead" for volume, host in lost.items())
-    if update.only_migrations:  # there is nothing to undo
+    if update.phase is Phase.MIGRATING:
+        # No instance was replaced, so there is nothing to undo.
         role.state.restart_error = why
         slots.finish(role, update.source)
     elif role.declaration.update.on_failure == "pause":
@@ -160,7 +163,8 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     state, update = role.state, role.state.update
     assert update is not None
     source, target = state.slots[update.source], state.slots[update.target]
-    state.failed.pop(source.version, None)  # if this was a rollback, the version stays after all
+    # A rollback has marked its source as failed. Reverting it keeps that version after all.
+    state.failed.pop(source.version, None)
     if source.version == target.version:
         state.rejected_setups, state.restart_error = target.daemons, why or "by an operator"
     elif why is not None or not update.rollback:
@@ -174,7 +178,8 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
             dead_nodes=sorted({*_volumes_on_dead_nodes(role).values()}) if why and not cannot_start else [],
         )
         slots.reject(role, target.version, failure)
-    if update.switched_ts is not None:  # blue-green: the old instances still run
+    # After a blue-green switch the old instances still run, so they take over at once.
+    if update.phase is Phase.SWITCHED:
         slots.finish(role, update.source)
         return
     if update.run is not None:

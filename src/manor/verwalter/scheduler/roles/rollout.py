@@ -1,8 +1,15 @@
 """Advance an update: migrations, canary steps, rolling batches and the blue-green switch.
 
-An update raises `goals`, the number of new instances per daemon, each time the previous batch is ready. `pacing.py`
-turns goals into instance counts. A rollback is the same process with the two slots swapped; `rollback.py` starts it
-when `update_health.py` or `up-timeout` says so. Whatever waits sets `waits_for` and requests a round for its deadline.
+Each round first judges the new instances, which may pause or revert the update, and then does the work of its `Phase`.
+
+Going forward, an update takes its declared steps in order, and then replaces whatever is left. It starts no instance
+itself: it raises `goals`, the number of new instances per daemon, each time the previous batch is ready, and
+`pacing.py` turns goals into instance counts. Reverting is the same process with the two slots swapped, but it has no
+steps and no time limit, because there is nothing else to return to.
+
+`up-timeout` counts from the last progress. It is suspended during a wait that says nothing against the release, such
+as a backup or a drain. Whatever waits requests a round for its deadline, and describes itself in `waits_for`. That
+text is only for people.
 """
 
 from __future__ import annotations
@@ -14,12 +21,18 @@ from typing import Final
 
 from manor.model.declaration import Step
 from manor.model.names import name_nodes
+from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.failing_checks import note_failing_checks
 from manor.model.rules.handover import awaits_ingress
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import describe_patience, final_failure, initializing_daemon, is_database_initializing
+from manor.model.rules.starts import (
+    describe_initialization,
+    final_failure,
+    initializing_daemon,
+    is_database_initializing,
+)
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
@@ -30,38 +43,68 @@ from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusi
 from manor.verwalter.scheduler.roles.preparation import awaits_preparation
 from manor.verwalter.scheduler.roles.rollback import fail_update, revert_update
 from manor.verwalter.scheduler.roles.slots import activate, finish
-from manor.verwalter.scheduler.roles.unready_successors import find_safe_rollback
+from manor.verwalter.scheduler.roles.unready_successors import find_safe_rollback, forget_unready
 from manor.verwalter.scheduler.roles.update_health import awaits_health, track_previous_owner, why_unhealthy
 from manor.verwalter.scheduler.roles.volumes import has_locked_volume
 from manor.verwalter.scheduler.roles.watch_judge import why_undecided
 
-IMAGES_WITHIN_MS: Final = 120_000  # then an update does without the nodes that lack the image
-RETRY_MS: Final = (1_000, 10_000)  # of the commands before a first version: doubled from the first to the last
+# After this long, an update does without the nodes that lack its image.
+IMAGES_WITHIN_MS: Final = 120_000
+
+# The backoff between the attempts at a first version's migration doubles from the first value up to the second.
+RETRY_MS: Final = (1_000, 10_000)
 EVERYTHING: Final = Step(share=100.0)
 
 
 def advance(role: RoleRound) -> None:
     """Let the update go on as far as it may in this round."""
-    update, settings = role.state.update, role.declaration.update
+    state = role.state
+    update = state.update
     assert update is not None
     track_previous_owner(role, update)
     note_failing_checks(role, update)
-    if update.paused_ts is not None:
-        role.waits_for = f"paused{f': {update.reason}' if update.reason else ''}"
-        if settings.pause_limit is None:
-            return
-        ends_at = update.paused_ts + int(settings.pause_limit * 1000)
-        role.wake(ends_at)
-        if role.now < ends_at:
+    if update.is_paused:
+        if not _has_pause_expired(role, update):
             return
         revert_update(role, "it was paused for too long")
     if has_locked_volume(role):
         _suspend_timeout(role, update)
-    if update.only_migrations and not update.backward:
-        _run_only_migrations(role, update)
+    match state.phase:
+        case Phase.MIGRATING:
+            _run_only_migrations(role, update)
+            return
+        case Phase.PROGRESSING | Phase.HOLDING | Phase.SWITCHED:
+            if awaits_baseline(role):
+                return
+            _judge_new_instances(role, update)
+        case Phase.REVERTING:
+            forget_unready(update)
+    if update.is_paused or awaits_health(role):
         return
-    if not update.backward and awaits_baseline(role):
-        return
+    match state.phase:
+        case Phase.PROGRESSING | Phase.HOLDING if not _waits_for_migrations(role):
+            _go_forward(role, update)
+        case Phase.SWITCHED:
+            _keep_old(role, update)
+    # If a step has just failed, reverting starts in the same round.
+    if state.phase is Phase.REVERTING and _reached(role, update.source, 100.0):
+        finish(role, update.source)
+
+
+def _has_pause_expired(role: RoleRound, update: Update) -> bool:
+    """Return whether the pause has lasted for `pause-limit`. Sets `waits_for`."""
+    assert update.paused_ts is not None
+    role.waits_for = f"paused: {update.reason}" if update.reason else "paused"
+    limit = role.declaration.update.pause_limit
+    if limit is None:
+        return False
+    ends_at = update.paused_ts + int(limit * 1000)
+    role.wake(ends_at)
+    return role.now >= ends_at
+
+
+def _judge_new_instances(role: RoleRound, update: Update) -> None:
+    """Revert or pause the update if they have failed, unless one of them may be initializing its data."""
     empty = find_empty_start(role)
     if empty is not None and not is_database_initializing(role, besides=empty.daemon):
         # Whatever `on-failure` says: there is nothing to inspect, and the service is down until the rollback.
@@ -69,19 +112,10 @@ def advance(role: RoleRound) -> None:
     elif (fault := find_safe_rollback(role)) is not None:
         fail_update(role, fault)
     elif (daemon := initializing_daemon(role)) is not None:
-        role.waits_for = describe_patience(role, daemon)
+        role.waits_for = describe_initialization(role, daemon)
         _suspend_timeout(role, update)
-    elif not update.backward and (trouble := final_failure(role, update.target) or why_unhealthy(role)):
-        fail_update(role, trouble)
-    if role.state.update is None or update.paused_ts is not None or awaits_health(role):
-        return
-    if update.switched_ts is not None:
-        _keep_old(role, update)
-        return
-    if not update.backward and not _waits_for_migrations(role):
-        _go_forward(role, update)
-    if update.backward and role.state.update is update and _reached(role, update.source, 100.0):
-        finish(role, update.source)
+    elif fault := final_failure(role, update.target) or why_unhealthy(role):
+        fail_update(role, fault)
 
 
 def _suspend_timeout(role: RoleRound, update: Update) -> None:
@@ -94,7 +128,7 @@ def _suspend_timeout(role: RoleRound, update: Update) -> None:
 
 def _go_forward(role: RoleRound, update: Update) -> None:
     steps = role.declaration.steps
-    while not update.backward and update.paused_ts is None:
+    while update.phase is not Phase.REVERTING and not update.is_paused:
         step = steps[update.step] if update.step < len(steps) else EVERYTHING
         if step.run is not None:
             if not _has_run(role, update, step.run):
@@ -175,7 +209,7 @@ def _waits_for_migrations(role: RoleRound) -> bool:
     """Return whether a role named in `with` has yet to run the commands that precede its new instances."""
     for other in (partner for partner in role.partners if partner.name in role.declaration.with_):
         update, commands = other.state.update, len(migrations_of(other))
-        is_migrating = update is not None and not update.backward and update.step < commands
+        is_migrating = update is not None and update.phase is not Phase.REVERTING and update.step < commands
         if is_migrating or other.state.preparing_ts is not None or will_join(other, role):
             role.waits_for = f"the migrations of {other.name}"
             return True
@@ -207,29 +241,14 @@ def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str]
     """
     update = role.state.update
     assert update is not None
-    if not update.backward and _waits_for_images(role, update, growing):
+    if update.phase is not Phase.REVERTING and _waits_for_images(role, update, growing):
         return False
     unreached = []
     for daemon in itertools.filterfalse(role.is_unchanged, daemons or role.declaration.daemons):
         if awaits_preparation(role, daemon):
             unreached.append(daemon)
             continue
-        at_once = update_order(role, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
-        limit = 0 if at_once and share < 100 else part(units(role, daemon), share)
-        if daemon not in role.state.slots[update.shrinking].daemons:  # nothing to compare a canary with; others need it
-            limit = units(role, daemon)
-        batch = (
-            limit if at_once else 1 if daemon in role.hosts else max(1, batch_size(role, daemon, units(role, daemon)))
-        )
-        while True:
-            goal = min(update.goals.get(daemon, 0), limit)
-            following = min(limit, goal + batch)
-            any_age = following <= starts_ahead(role, daemon)
-            if daemon in update.goals and (
-                goal == limit or not _daemon_reached(role, update, daemon, growing, goal, any_age=any_age)
-            ):
-                break
-            update.goals[daemon], update.goal_ts = following, role.now
+        limit = _raise_goal(role, update, daemon, share)
         if not _daemon_reached(role, update, daemon, growing, limit):
             unreached.append(daemon)
             role.waits_for = role.waits_for or _describe_wait(role, daemon, growing)
@@ -237,12 +256,34 @@ def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str]
         if any(role.is_draining(daemon, update.shrinking) for daemon in unreached):
             _suspend_timeout(role, update)
         elif not _awaits_unmanaged(role, update, unreached, growing):
-            _check_timeout(role, update, role.waits_for or "", only_forward=True)
+            _check_timeout(role, update, role.waits_for or "")
         return False
     if share >= 100 and not daemons and awaits_ingress(role):
         role.waits_for = "the ingress to move domains and ports"
         return False
     return True
+
+
+def _raise_goal(role: RoleRound, update: Update, daemon: str, share: float) -> int:
+    """Raise a daemon's goal by a batch whenever the last one is ready. Return the goal that completes the share."""
+    whole = units(role, daemon)
+    at_once = update_order(role, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
+    limit = 0 if at_once and share < 100 else part(whole, share)
+    # A new daemon starts in full: others may need it, and there is nothing to compare a canary with.
+    if daemon not in role.state.slots[update.shrinking].daemons:
+        limit = whole
+    rolling_batch = 1 if daemon in role.hosts else max(1, batch_size(role, daemon, whole))
+    batch = limit if at_once else rolling_batch
+    while True:
+        goal = min(update.goals.get(daemon, 0), limit)
+        following = min(limit, goal + batch)
+        any_age = following <= starts_ahead(role, daemon)
+        if daemon in update.goals and (
+            goal == limit or not _daemon_reached(role, update, daemon, update.growing, goal, any_age=any_age)
+        ):
+            return limit
+        update.goals[daemon] = following
+        update.goal_ts = role.now
 
 
 def _awaits_unmanaged(role: RoleRound, update: Update, daemons: Sequence[str], slot: str) -> bool:
@@ -360,13 +401,13 @@ def _keep_old(role: RoleRound, update: Update) -> None:
         finish(role, update.target)
 
 
-def _check_timeout(role: RoleRound, update: Update, what: str, *, only_forward: bool = False) -> None:
+def _check_timeout(role: RoleRound, update: Update, what: str) -> None:
     """Fail an update that makes no progress within `up-timeout`. A rollback has no time limit."""
-    if update.backward and only_forward:
+    if update.phase is Phase.REVERTING:
         return
     ends_at = update.goal_ts + int(role.declaration.update.up_timeout * 1000)
     role.wake(ends_at)
-    if role.now >= ends_at and not update.backward and not _still_waits_for_images(update, role.now):
+    if role.now >= ends_at and not _still_waits_for_images(update, role.now):
         trouble = role.trouble(update.target)
         why = f"no progress within {role.declaration.update.up_timeout:g} s; waited for {what}"
         fail_update(role, f"{why}; {trouble}" if trouble else why)
@@ -410,7 +451,8 @@ def prepare_first(role: RoleRound) -> bool:
         state.preparing_run = jobs.start_step(role, step.run, state.slot)
         if state.preparing_run is None:
             role.waits_for = f"{step.run}: {jobs.why_not_startable(role, step.run, state.slot)}"
-            return False  # a node's report will trigger the next round
+            # No timer is needed, because a node's report triggers the next round.
+            return False
         state.preparing_ts, state.preparing_tries = role.now, min(state.preparing_tries + 1, 10)
         return False
     return True

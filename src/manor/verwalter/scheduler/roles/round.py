@@ -31,7 +31,7 @@ from manor.model.rules.one_writer import note_databases
 from manor.model.rules.port_evidence import note_ports
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import describe_probation
+from manor.model.rules.starts import describe_stabilization
 from manor.model.schedule import found_at
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import instances_of
@@ -466,7 +466,7 @@ class _Round:
             if role.declaration is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(role)
         elif role.waits_for is None:
-            role.waits_for = describe_probation(role)
+            role.waits_for = describe_stabilization(role)
 
     def _place(self, role: RoleRound) -> None:
         state = role.state

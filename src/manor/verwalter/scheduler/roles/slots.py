@@ -3,23 +3,28 @@
 An update fills the free slot with the new version and ends by dropping one of the two. lithos entries are named
 `DAEMON-a` or `DAEMON-b`. A daemon whose image and config did not change keeps its entry name in the new slot, so
 lithos sees no change and does not restart it.
+
+A role that has never served has nothing to protect, so its version is replaced at once, without an update. Such a
+version, like a forced one, enters the history only if it has come up. No rollback leads to one that never worked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterator
 from typing import Final
 
 import msgspec
 
 from manor.model.declaration import Pin
-from manor.model.role_state import Failure, Update
+from manor.model.responses import Phase
+from manor.model.role_state import Failure, Slot, Update
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.starts import reported_instances
 from manor.model.versions import version_key
 
-HISTORY_MAX: Final = 50  # versions that can be rolled back, one after another
+# How many versions can be rolled back, one after another.
+HISTORY_MAX: Final = 50
 _FAILURES_KEPT: Final = 20
 
 
@@ -27,11 +32,13 @@ def begin(role: RoleRound, version: str, *, auto: bool = False, restart: Contain
     """Start an update to a version, possibly the current one. Daemons in `restart` are replaced even if unchanged."""
     state, target = role.state, other_slot(role.state.slot)
     state.restart_error = None
-    served = has_served(role, any_age=True)  # a script may deploy again within `min-age`
+    # Any age counts, because a script may deploy again within `min-age`.
+    served = has_served(role, any_age=True)
     state.place = {
         daemon: {state.slot: slots[state.slot]} for daemon, slots in state.place.items() if state.slot in slots
     }
-    if not served:  # nothing to protect, and an entry that lithos refuses would block the new ones too
+    if not served:
+        # The old entries go at once, because one that lithos refuses would block the new ones too.
         replace(role, target, version, auto=auto, restart=restart)
         state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = 0, 0, None, 0
         return
@@ -53,9 +60,11 @@ def replace(role: RoleRound, slot: str, version: str, *, auto: bool = False, res
     state = role.state
     if slot not in state.slots or state.slots[slot].version != version:
         _fill(role, slot, version, restart=restart)
-    unproven = state.unproven or version != state.version
+    is_unavailable = state.unproven or version != state.version
     activate(role, slot, auto=auto)
-    state.unproven, state.came_up_ts, state.version_ts = unproven, None, role.now
+    state.unproven = is_unavailable
+    state.came_up_ts = None
+    state.version_ts = role.now
     _drop_other(role)
 
 
@@ -63,7 +72,7 @@ def finish(role: RoleRound, slot: str) -> None:
     """End the update on its target slot, or on its source after a rollback."""
     state, update = role.state, role.state.update
     assert update is not None
-    source, target = (state.slots[one].version for one in (update.source, update.target))
+    source, target = (state.slots[name].version for name in (update.source, update.target))
     activate(role, slot, auto=update.auto)
     if slot == update.target:
         state.version_ts, state.rejected_setups = role.now, {}
@@ -75,8 +84,15 @@ def finish(role: RoleRound, slot: str) -> None:
     _drop_other(role)
 
 
+def end_hopeless_revert(role: RoleRound) -> None:
+    """End a revert whose old version does not come up either, so that a fix can follow."""
+    update = role.state.update
+    if update is not None and update.phase is Phase.REVERTING and is_lost(role):
+        finish(role, update.source)
+
+
 def activate(role: RoleRound, slot: str, *, auto: bool) -> None:
-    """Make a slot's version the current one. Instances of unchanged daemons move to it, in the books only."""
+    """Make a slot's version the current one. Instances of unchanged daemons move to it without a restart."""
     state = role.state
     for daemon in filter(role.is_unchanged, state.slots[slot].daemons):
         if state.slot in state.place.get(daemon, {}):
@@ -89,24 +105,36 @@ def activate(role: RoleRound, slot: str, *, auto: bool) -> None:
 
 
 def _fill(role: RoleRound, slot: str, version: str, *, restart: Container[str]) -> None:
+    """Put a version into the free slot."""
     state = role.state
-    old, new = state.slots[state.slot], role.new_slot(version)
-    # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
-    outdated = any(node.outdated for node in role.nodes.values())
-    before, after = role.role_of(old).daemons, role.role_of(new).daemons
-    suffixes = {}
-    for name in sorted(old.daemons.keys() & new.daemons.keys() & after.keys()):
-        same = old.daemons[name] == new.daemons[name] and before[name].placement == after[name].placement
-        suffix = role.suffix(name, state.slot)
-        suffixes[name] = suffix if same and not outdated and name not in restart else other_slot(suffix)
-    suffixes = {name: suffix for name, suffix in suffixes.items() if suffix != slot}
-    # The new slot may reuse the entry name of a version before the old one.
+    new = role.new_slot(version)
+    # A suffix is stored only where it differs from the slot's name.
+    suffixes = {daemon: suffix for daemon, suffix in _next_suffixes(role, new, restart) if suffix != slot}
+    # Completions of earlier versions are forgotten, because the new slot may reuse their entry names.
     state.completed = {
-        name: completion
-        for name, completion in state.completed.items()
-        if completion.entry == role.entry(name, state.slot)
+        daemon: completion
+        for daemon, completion in state.completed.items()
+        if completion.entry == role.entry(daemon, state.slot)
     }
-    state.slots = {state.slot: old, slot: msgspec.structs.replace(new, suffixes=suffixes)}
+    state.slots = {state.slot: state.slots[state.slot], slot: msgspec.structs.replace(new, suffixes=suffixes)}
+
+
+def _next_suffixes(role: RoleRound, new: Slot, restart: Container[str]) -> Iterator[tuple[str, str]]:
+    """Yield the entry suffix of each daemon that both versions have. Changing it replaces the daemon's instances."""
+    old = role.state.slots[role.state.slot]
+    declared_before = role.role_of(old).daemons
+    declared = role.role_of(new).daemons
+    # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
+    replaces_all = any(node.outdated for node in role.nodes.values())
+    for daemon in sorted(old.daemons.keys() & new.daemons.keys() & declared.keys()):
+        is_replaced = (
+            replaces_all
+            or daemon in restart
+            or old.daemons[daemon] != new.daemons[daemon]
+            or declared_before[daemon].placement != declared[daemon].placement
+        )
+        suffix = role.suffix(daemon, role.state.slot)
+        yield daemon, other_slot(suffix) if is_replaced else suffix
 
 
 def _drop_other(role: RoleRound) -> None:
@@ -131,7 +159,8 @@ def _record(role: RoleRound, version: str, *, auto: bool) -> None:
     """
     state, stack = role.state, history(role)
     is_downgrade = version in stack or (not is_manual(role) and version_key(version) < version_key(state.version))
-    if is_downgrade and not auto and state.version not in state.failed:  # or `latest` and `pin` would bring it back
+    if is_downgrade and not auto and state.version not in state.failed:
+        # Otherwise `latest` or a pin would start that version again.
         reject(role, state.version, Failure(ts=role.now, reason="rolled back by an operator", manual=True))
     if version in stack:
         del stack[stack.index(version) :]
@@ -152,10 +181,11 @@ def forget(role: RoleRound, version: str) -> None:
 
 def reject(role: RoleRound, version: str, failure: Failure) -> None:
     """Keep automatic updates away from a version until an operator starts it again."""
-    known = {name: one for name, one in role.state.failed.items() if name in role.versions.usable}
-    if is_manual(role):  # nothing starts the older ones again, and the release log keeps their reasons
+    known = {name: earlier for name, earlier in role.state.failed.items() if name in role.versions.usable}
+    if is_manual(role):
+        # Old failures can go: nothing starts those versions again, and the release log keeps the reasons.
         needed = {*sorted(known, key=lambda name: known[name].ts)[-_FAILURES_KEPT:], *history(role)}
-        known = {name: one for name, one in known.items() if name in needed}
+        known = {name: earlier for name, earlier in known.items() if name in needed}
     role.state.failed = known | {version: failure}
 
 
@@ -168,16 +198,16 @@ def is_manual(role: RoleRound) -> bool:
 def has_served(role: RoleRound, *, any_age: bool = False) -> bool:
     """Return whether an instance of the role was ever ready, if it has any. Also records that in the state."""
     state = role.state
-    if state.preparing_ts is not None:  # only what the first migrations need is running
-        return False
-    if role.is_setup_release(state.version):  # so nothing is ever rolled back to it
+    # Both run only the dependencies of a command, so they must not become the target of a rollback.
+    if state.preparing_ts is not None or role.is_setup_release(state.version):
         return False
     if state.unproven or not state.served:
         ready = _ready_counts(role, any_age=any_age)
         _note_coming_up(role)
-        is_proven = not role.declaration.daemons or (bool(ready) and all(ready)) or _has_lasted(role, any_age=any_age)
-        state.served = state.served or is_proven or any(ready)
-        if is_proven:
+        are_all_ready = not role.declaration.daemons or (bool(ready) and all(ready))
+        is_available = are_all_ready or _has_lasted(role, any_age=any_age)
+        state.served = state.served or is_available or any(ready)
+        if is_available:
             state.unproven, state.came_up_ts = False, None
     return state.served
 
@@ -203,7 +233,7 @@ def _note_coming_up(role: RoleRound) -> None:
 
 
 def _has_failed_since(role: RoleRound, since: int) -> bool:
-    """Return whether an instance of the current version has exited since then, or is on probation for a crash."""
+    """Return whether an instance of the current version has exited since then, or is stabilizing after a crash."""
     slot = role.state.slot
     for daemon in role.state.slots[slot].daemons:
         for _, instance in reported_instances(role, daemon, slot):
@@ -211,7 +241,7 @@ def _has_failed_since(role: RoleRound, since: int) -> bool:
             has_stayed_up = instance.state == READY and instance.since <= since
             if has_exited and not has_stayed_up and instance.state != COMPLETED:
                 return True
-            if role.is_on_probation(daemon, slot, instance):
+            if role.is_stabilizing(daemon, slot, instance):
                 return True
     return False
 
@@ -220,10 +250,10 @@ def _has_lasted(role: RoleRound, *, any_age: bool) -> bool:
     """Return whether `min-age` has passed since the version came up, whatever has become of its nodes."""
     if role.state.came_up_ts is None:
         return False
-    proven_at = role.state.came_up_ts + (0 if any_age else int(role.declaration.update.min_age * 1000))
-    if role.now < proven_at:
-        role.wake(proven_at)
-    return role.now >= proven_at
+    available_at = role.state.came_up_ts + (0 if any_age else int(role.declaration.update.min_age * 1000))
+    if role.now < available_at:
+        role.wake(available_at)
+    return role.now >= available_at
 
 
 def is_lost(role: RoleRound) -> bool:

@@ -10,26 +10,42 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from manor.model.release import MAX_WAIT_S
+from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.pacing import stops_first, writable_volumes
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Safety
-from manor.model.rules.starts import final_failure, initializing_daemon, overdue_daemon, reported_instances
+from manor.model.rules.starts import (
+    final_failure,
+    initializing_daemon,
+    overdue_daemon,
+    reported_instances,
+    slowest_start_ms,
+)
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
 
 # Besides the old release's start: the two stops, of which one may last its whole grace period, and the observation.
 _ROLLBACK_TAKES_MS: Final = 14_000
-_SLOWER_START_MS: Final = 5_000  # that a healthy successor may need, beyond half as long again as its predecessor
-_ASSUMED_START_MS: Final = 8_000  # of a predecessor that was ready whenever it was first checked
-_NOTICE_MS: Final = 8_000  # for telling the user before the first request fails
-_OBSERVATION_TAKES_MS: Final = 6_000  # on a busy node
-_RETRY_SHARE: Final = 0.1  # of the update's age
+
+# A predecessor that passed its first health check is taken to have started within this time.
+_ASSUMED_START_MS: Final = 8_000
+
+# The user is told this long before the first request fails.
+_NOTICE_MS: Final = 8_000
+
+# Even a busy node has observed the data by then.
+_OBSERVATION_TAKES_MS: Final = 6_000
+
+# The time between two observations grows to this share of the update's age.
+_RETRY_SHARE: Final = 0.1
 
 
 class _Overdue(NamedTuple):
     daemon: str
     fault: str
-    excuse: str = ""  # why it is not given up yet, although requests are about to fail
+
+    # Why it is not given up yet, although requests are about to fail.
+    kept_because: str = ""
 
 
 def find_safe_rollback(role: RoleRound) -> str | None:
@@ -37,14 +53,13 @@ def find_safe_rollback(role: RoleRound) -> str | None:
     update = role.state.update
     assert update is not None
     is_judged = role.incoming_version is not None and not update.rollback
-    overdue = min(_overdue(role, update), key=lambda late: late.excuse, default=None) if is_judged else None
+    overdue = min(_overdue(role, update), key=lambda late: late.kept_because, default=None) if is_judged else None
     if overdue is None:
-        update.unready = update.kept_because = None
-        update.awaits_data = False
+        forget_unready(update)
         return None
     update.unready = overdue.daemon
-    if overdue.excuse or role.declaration.update.on_failure == "pause":
-        update.kept_because = overdue.excuse or "its updates are set to pause on failure"
+    if overdue.kept_because or role.declaration.update.on_failure == "pause":
+        update.kept_because = overdue.kept_because or "its updates are set to pause on failure"
         return None
     left = role.state.left_data.get(role.state.version)
     is_final = left is None or bool(left.doubt) or assess_last(role, role.state.version).safety is Safety.MIGRATED
@@ -62,6 +77,12 @@ def find_safe_rollback(role: RoleRound) -> str | None:
     return None
 
 
+def forget_unready(update: Update) -> None:
+    """Clear what `find_safe_rollback` has recorded about a late successor."""
+    update.unready = update.kept_because = None
+    update.awaits_data = False
+
+
 def awaits_fix(role: RoleRound) -> bool:
     """Return whether an update is stuck, and is kept for its data's sake. Then a later release may replace it.
 
@@ -69,11 +90,13 @@ def awaits_fix(role: RoleRound) -> bool:
     """
     state = role.state
     update = state.update
-    if update is None or update.backward or update.kept_because is None or update.unready in state.databases:
+    if update is None or update.phase is Phase.REVERTING:
+        return False
+    if update.kept_because is None or update.unready in state.databases:
         return False
     if update.awaits_data or (state.data_check is not None and state.data_check.latest.work):
         return False
-    is_late = any(not late.excuse for late in _overdue(role, update))
+    is_late = any(not late.kept_because for late in _overdue(role, update))
     is_migrated = assess_last(role, state.version).safety is Safety.MIGRATED
     return (is_late and is_migrated) or overdue_daemon(role) is not None
 
@@ -97,9 +120,9 @@ def _rests(role: RoleRound, update: Update) -> bool:
 
 
 def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
-    patient = initializing_daemon(role)
-    if patient is not None and (failure := final_failure(role, update.target)):
-        yield _Overdue(patient, failure)
+    initializing = initializing_daemon(role)
+    if initializing is not None and (failure := final_failure(role, update.target)):
+        yield _Overdue(initializing, failure)
     for daemon in role.changed_daemons(update.target):
         if not writable_volumes(role, daemon):
             continue
@@ -127,7 +150,7 @@ def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
         return up_timeout_ms
     start_ms = min(predecessor.start_ms, _ASSUMED_START_MS) if predecessor.passed_first_check else predecessor.start_ms
     in_time_ms = _max_wait_ms(role, update) - _ROLLBACK_TAKES_MS - start_ms
-    return min(up_timeout_ms, max(in_time_ms, start_ms * 3 // 2 + _SLOWER_START_MS))
+    return min(up_timeout_ms, max(in_time_ms, slowest_start_ms(start_ms, has_volume=True)))
 
 
 def _max_wait_ms(role: RoleRound, update: Update) -> int:

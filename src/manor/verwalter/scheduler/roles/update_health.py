@@ -14,6 +14,7 @@ import re
 from typing import Final
 
 from manor.config.units import parse_duration
+from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.starts import reported_instances
@@ -43,14 +44,14 @@ def health_query(role: RoleRound) -> dict[str, str]:
     for word, slot in (("$new", new), ("$old", other_slot(new))):
         by_suffix: dict[str, list[str]] = {}
         daemons = watched if update is None else role.changed_daemons(slot)
-        for daemon in daemons if health is not None else _without_excused(role, daemons):
+        for daemon in daemons if health is not None else _without_ignored_starts(role, daemons):
             by_suffix.setdefault(role.suffix(daemon, slot), []).append(daemon)
         patterns = (f"({'|'.join(names)})-{suffix}(-[0-9]+)?" for suffix, names in by_suffix.items())
         text = text.replace(word, "|".join(patterns) or "-")
     return {f"{role.name}.health": text}
 
 
-def _without_excused(role: RoleRound, daemons: list[str]) -> list[str]:
+def _without_ignored_starts(role: RoleRound, daemons: list[str]) -> list[str]:
     """Leave out the daemons whose failures only `early_exits.py` can count, because some are not their fault."""
     update = role.state.update
     return [daemon for daemon in daemons if update is None or daemon not in update.excused_starts]
@@ -111,7 +112,7 @@ def _has_crash_loop(role: RoleRound) -> bool:
         return False
     return any(
         instance.crash_loop and instance.restarts > FAILURES_MAX and instance.since >= update.started_ts
-        for daemon in _without_excused(role, role.changed_daemons(update.target))
+        for daemon in _without_ignored_starts(role, role.changed_daemons(update.target))
         for _, instance in reported_instances(role, daemon, update.target)
     )
 
@@ -123,7 +124,7 @@ def awaits_health(role: RoleRound) -> bool:
         role.declaration.update.health is None
         or role.sandbox is None
         or update is None
-        or update.backward
+        or update.phase is Phase.REVERTING
         or update.rollback
     ):
         return False

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from manor.model.actions import Action, ForceVersion, Revert, Rollback, StartUpdate
 from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.responses import Phase
 from manor.model.role_state import Setup, Update
 from manor.model.rules.role import RoleRound
 from manor.model.versions import version_key
@@ -42,7 +43,7 @@ def hazards_of_revert(role: RoleRound) -> list[VolumeHazard]:
     a new cache must not keep a broken site from being rolled back.
     """
     update = role.state.update
-    if update is None or update.backward or not update.served:
+    if update is None or update.phase is Phase.REVERTING or not update.served:
         return []
     source = role.state.slots[update.source]
     target = role.state.slots[update.target]
@@ -78,7 +79,7 @@ def hazards_of_action(role: RoleRound, action: Action, rollback_target: str | No
 def _hazards_of_jump(role: RoleRound, version: str) -> list[VolumeHazard]:
     """Return the hazards of going to a version, even in an update, where a daemon that has served has new data."""
     update = role.state.update
-    if update is None or update.backward:
+    if update is None or update.phase is Phase.REVERTING:
         return hazards_of_change(role, version)
     target = role.state.slots[update.target].version
     if version == target:  # it only completes the update

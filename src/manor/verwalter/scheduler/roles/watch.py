@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.model.responses import Phase
 from manor.model.role_state import Baseline, Fallback, Update, Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import reported_instances
@@ -34,7 +35,7 @@ def follow_updates(role: RoleRound, roles: Iterable[RoleRound]) -> None:
         record_served(role, update)
     if update is not None and role.incoming_version is not None and not update.rollback:
         is_watched = state.watch is not None and state.watch.verdict.since == update.started_ts
-        if not is_watched and update.switched_ts is None:
+        if not is_watched and update.phase is not Phase.SWITCHED:
             _begin(role, update, roles)
     if state.watch is not None:
         _follow(role, state.watch)
@@ -131,7 +132,7 @@ def _follow(role: RoleRound, watch: Watch) -> None:
             conclude(role, watch, "rolled back", failure.reason)
         elif not is_current and verdict.version != role.incoming_version:
             conclude(role, watch, "superseded", None)
-        elif verdict.until is None and (update is None or update.switched_ts is not None):
+        elif verdict.until is None and (update is None or update.phase is Phase.SWITCHED):
             watch.verdict = replace(verdict, until=role.now + watch.settings.seconds * 1000)
     elif verdict.outcome == "worse" and is_current and update is not None:
         if state.slots[update.target].version == state.version and update.started_ts > (verdict.until or 0):

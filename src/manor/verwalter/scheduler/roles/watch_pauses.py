@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.responses import Phase
 from manor.model.role_state import Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import reported_instances
@@ -52,7 +53,8 @@ def pause_or_resume(role: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
         interrupt(watch)
         return cause
     update = role.state.update
-    has_started = update is None or update.hold_ts is not None  # until then, `update_health.py` judges crashes
+    # While instances are being replaced, `update_health.py` judges their crashes.
+    has_started = update is None or update.is_holding
     if watch.crashes_ts is None and has_started:
         watch.crashes_ts = role.now + watch.settle_ms - SAMPLE_MS
     down = [daemon for daemon in affected_daemons(role, watch.changed) if role.is_down(daemon)]
@@ -105,7 +107,7 @@ def _downtime_causes(role: RoleRound, watch: Watch, down: Iterable[str]) -> Iter
 
 def _gets_requests(role: RoleRound) -> bool:
     update = role.state.update
-    if update is None or update.switched_ts is not None:
+    if update is None or update.phase is Phase.SWITCHED:
         return True
     is_ready = any(role.is_serving(daemon, update.target) for daemon in role.changed_daemons(update.target))
     return is_ready and role.declaration.update.strategy != "blue-green"
