@@ -5,8 +5,7 @@ from datetime import datetime
 
 import pytest
 
-from manor.backup.daemon import is_due
-from manor.backup.due import RETRY_AFTER_MS
+from manor.backup.due import RETRY_AFTER_MS, is_due
 from manor.backup.model import RECOVERY_WITHIN_MS, BackupSnapshot, choose_snapshot
 from manor.cli.data.backup_restore import parse_time
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus

@@ -9,9 +9,11 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from manor.backup import daemon, drill, history, paused_copy, restore, take
+from manor.backup import daemon, drill, history, paused_copy, take
+from manor.backup.due import is_due
 from manor.backup.history import UnclearChoice, expired
 from manor.backup.model import STORED
+from manor.backup.pending_swap import is_being_replaced
 from manor.model.backup_status import Drill, VolumeBackupStatus
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
@@ -135,8 +137,8 @@ def test_backups_and_drills_go_on_after_a_jump_in_either_direction():
             status = VolumeBackupStatus(
                 since=1, last_attempt=previous, last_good=1, drill=Drill(time=previous, text="")
             )
-            assert daemon.is_due(status, "@daily", present) and drill.is_due(status, "@weekly", present)
-            assert not daemon.is_due(status, "@daily", previous) and not drill.is_due(status, "@weekly", previous)
+            assert is_due(status, "@daily", present) and drill.is_due(status, "@weekly", present)
+            assert not is_due(status, "@daily", previous) and not drill.is_due(status, "@weekly", previous)
 
 
 @pytest.mark.system
@@ -155,9 +157,9 @@ def test_nothing_waits_for_a_time_that_a_wrong_clock_has_recorded(tmp_path, monk
 
     with Volume(own.target(KEY).path).staging("abandoned") as data:
         pass
-    assert restore.is_being_replaced(Schedule(own), KEY)
+    assert is_being_replaced(Schedule(own), KEY)
     os.utime(data.with_name("complete"), (future / 1000, future / 1000))
-    assert not restore.is_being_replaced(Schedule(own), KEY)
+    assert not is_being_replaced(Schedule(own), KEY)
 
 
 @pytest.mark.system

@@ -15,6 +15,7 @@ from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, PublishedPoint
+from manor.backup.pending_swap import is_being_replaced
 from manor.backup.protocol import Request
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
@@ -282,7 +283,7 @@ def test_a_backup_waits_for_a_swap_and_retention_is_repeated_when_locked_or_full
     node.update_status(KEY, since=1)
     volume = Volume(node.target(KEY).path)
     with node.locked(KEY), volume.staging("transfer"):
-        assert restore.is_being_replaced(Schedule(node), KEY)
+        assert is_being_replaced(Schedule(node), KEY)
     daemon.take_due_backups(node)
     assert calls == []
 

@@ -10,7 +10,8 @@ from manor.model.ingress.routes import declared_routes
 from manor.model.network.status import NetworkStatus
 from manor.model.reports import NodeReport
 from manor.model.schedule_parts import Schedule
-from manor.verwalter.ingress.nginx import IngressPlan, Listener, public_ports
+from manor.verwalter.ingress.nginx import Listener, public_ports
+from manor.verwalter.ingress.plan import IngressPlan
 
 UFW = ":INPUT DROP [0:0]\n-A INPUT -j ufw-user-input\n"
 

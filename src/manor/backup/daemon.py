@@ -13,10 +13,9 @@ from manor.backup.continuous import maintenance, service
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.drill_lock import volumes_being_read
 from manor.backup.due import RETRY_AFTER_MS
-from manor.backup.due import is_due as is_due
 from manor.backup.journal import logging_errors
 from manor.backup.leader_contact import is_cut_off
-from manor.backup.model import BackupFailed, excluded_volumes, failure_of, has_passed, is_future
+from manor.backup.model import BackupFailed, failure_of, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
 from manor.backup.restore_points import publish_point
@@ -26,7 +25,7 @@ from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import State, VolumePin, excluded_volumes
 
 TICK_S: Final = 2.0
 _HOUR_MS: Final = 3_600_000

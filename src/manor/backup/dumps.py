@@ -18,9 +18,8 @@ from manor.backup.loader import Loader
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
 from manor.backup.split_databases import LinkedLog, linked_logs, move_log_inside, outside_parts
 from manor.backup.sqlite_load import load_into_empty
-from manor.kernel.process import set_parent_death_signal
+from manor.kernel.process import is_alive, set_parent_death_signal
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command
 from manor.volumes.capture import SILENCE_MAX_S, CaptureFailed, capture, local_dump_command

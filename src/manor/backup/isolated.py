@@ -22,6 +22,7 @@ from manor.container.launch import LaunchFailed
 from manor.container.pid_one import discards_signal
 from manor.delivery.layers import missing_layers
 from manor.kernel import namespaces, netlink, process
+from manor.kernel.process import is_alive
 from manor.kernel.rtnetlink import Change, change_address
 from manor.kernel.watchdog import undoing
 from manor.lithos.databases.commands import Command
@@ -33,7 +34,7 @@ from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance.database_claims import find_claims
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host, prepare
-from manor.lithos.instance.start import Request, command_record, is_alive, kill_leftovers, remove, start
+from manor.lithos.instance.start import Request, command_record, kill_leftovers, remove, start
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.validation.machine_config import Alternate, read_configured
 from manor.lithos.validation.resolve import has_secrets, resolve_instance

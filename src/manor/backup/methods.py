@@ -10,10 +10,11 @@ from manor.backup import dumps, redis
 from manor.backup.databases import find_other_engine, find_servers
 from manor.backup.dump_coverage import has_more_than_a_database
 from manor.backup.inside import containers_using
-from manor.backup.model import BackupFailed, Capture, Target, excluded_volumes
+from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
 from manor.backup.split_databases import outside_parts, without_fragments
 from manor.model.backup_status import UNSAFE
+from manor.volumes.pin import excluded_volumes
 
 
 def is_excluded(target: Target) -> bool:

@@ -16,7 +16,6 @@ from manor.model.backup_status import BackupFailure, FailureCause
 from manor.model.role_state import Setup
 from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, Schedule
 from manor.volumes.pin import RestorePoint
-from manor.volumes.pin import excluded_volumes as excluded_volumes
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk

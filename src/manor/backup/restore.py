@@ -17,8 +17,6 @@ from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.backup.node import Node
-from manor.backup.pending_swap import SWAP_WITHIN_S as SWAP_WITHIN_S
-from manor.backup.pending_swap import is_being_replaced as is_being_replaced
 from manor.backup.sparse_files import download, plan_download
 from manor.backup.staged_server import prepare_database
 from manor.kernel.files import remove_tree, write_whole

@@ -12,8 +12,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from manor.backup.history import format_time
-from manor.backup.model import BackupSnapshot, excluded_volumes
+from manor.backup.model import BackupSnapshot
 from manor.model.schedule_parts import Schedule
+from manor.volumes.pin import excluded_volumes
 
 FILES: Final = "live"  # the method of a volume without a database
 

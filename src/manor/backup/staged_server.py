@@ -15,9 +15,9 @@ from manor.backup.continuous.wal_files import read_control
 from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
 from manor.config.errors import ManorError
+from manor.kernel.process import is_alive
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.start import is_alive
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command, shell_script
 

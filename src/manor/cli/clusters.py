@@ -1,9 +1,8 @@
 """The saved clusters of `manor.provision`, as the commands use them."""
 
 from manor.client.wait import QUICK_S
-from manor.ports import VERWALTER_PORT
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.clusters import (
-    CANTAL_PORT,
     DEFAULT,
     LEADERLESS_MAX,
     NAME,

@@ -25,7 +25,6 @@ from manor.client.wait import QUICK_S, Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, Failover, NoConnection
 from manor.kernel.files import write_whole
-from manor.ports import CANTAL_PORT as CANTAL_PORT
 from manor.ports import VERWALTER_PORT
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.provision.wireguard_peer import WireguardPeer

@@ -18,7 +18,8 @@ from manor.http.client import Client, ClientError, NoConnection, NotAuthorised, 
 from manor.model.cluster_actions import ForgetNode
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.provision.clusters import CANTAL_PORT, Cluster
+from manor.ports import CANTAL_PORT
+from manor.provision.clusters import Cluster
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import wait_on_node, wait_until
 from manor.provision.removal_plan import ClusterView

@@ -16,8 +16,8 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
 from manor.model.responses import Status
-from manor.ports import VERWALTER_PORT
-from manor.provision.clusters import CANTAL_PORT, Cluster, Host
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed, WireguardUnusable
 from manor.provision.remote import RemoteFailed
 

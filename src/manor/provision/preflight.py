@@ -9,9 +9,8 @@ from typing import Final
 
 from manor.delivery.progress import Display
 from manor.packaging.targets import MACHINES, SYSTEMS, is_supported
-from manor.ports import VERWALTER_PORT
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.clones import NEW_ID
-from manor.provision.clusters import CANTAL_PORT
 from manor.provision.packages import Package
 from manor.provision.remote import Remote
 from manor.provision.requirements import Unmet, find_unmet

@@ -17,8 +17,9 @@ from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.ports import CANTAL_PORT
 from manor.provision.calls import Call
-from manor.provision.clusters import CANTAL_PORT, Cluster, Host
+from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files

@@ -17,10 +17,10 @@ from pathlib import Path
 from manor.ceph.programs import StorageError
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import remove_tree, write_whole
-from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.storage.file_system_check import ImageDamaged
 from manor.volumes.damage import Damage
 from manor.volumes.disk.volume import Volume, rename_durably
+from manor.volumes.disk.volumes_dir import make_volumes_dir
 from manor.volumes.replication import format_capacity
 from manor.volumes.space import Space, require_space
 

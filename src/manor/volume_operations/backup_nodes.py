@@ -15,7 +15,7 @@ from manor.backup.history import THIS_CLUSTER as THIS_CLUSTER
 from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, BackupSnapshot
 from manor.backup.protocol import Request, Response
-from manor.backup.restore_plan import is_selected as is_selected
+from manor.backup.restore_plan import is_selected
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature

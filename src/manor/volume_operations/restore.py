@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup.config import NOT_ENABLED
-from manor.backup.model import STORED, excluded_volumes
+from manor.backup.model import STORED
 from manor.backup.restore_plan import (
     ClusterFacts,
     NoBackup,
@@ -36,6 +36,7 @@ from manor.volume_operations.release_times import fetch_periods
 from manor.volume_operations.restored_logins import reporting_logins
 from manor.volume_operations.verify import verify_operation
 from manor.volumes.operation import Operation, Step
+from manor.volumes.pin import excluded_volumes
 from manor.volumes.space import Space, require_space, require_space_inside
 
 

@@ -62,10 +62,6 @@ class OwnVolumes(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""  # deprecated, and no longer written
     handed_over: list[str] = []  # likewise
 
-    def is_in_doubt(self, key: str, boot_id: str) -> bool:
-        """Deprecated: no volume is, because `lithos/boot_hold.py` holds back whole sandboxes."""
-        return False
-
 
 def read_own_volumes(path: Path) -> OwnVolumes:
     """Read what the schedule says about this node's volumes; empty without verwalter. Raises OSError."""

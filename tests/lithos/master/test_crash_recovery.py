@@ -15,9 +15,8 @@ from typing import Any
 import pytest
 
 from manor.kernel import cgroups, mounts
-from manor.kernel.process import boot_id, parent
+from manor.kernel.process import boot_id, is_alive, parent
 from manor.lithos.formats.state import Record, RecordStore
-from manor.lithos.instance.start import is_alive
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.simulation_size import size
 from tests.waiting import wait_until

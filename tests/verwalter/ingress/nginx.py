@@ -14,7 +14,7 @@ import msgspec
 from manor.kernel import namespaces, netlink
 from manor.kernel.files import write_whole
 from manor.model.ingress.status import IngressStatus
-from manor.verwalter.ingress.nginx import IngressPlan
+from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.stored_plan import encode_plan
 from tests.lithos.machine import PATIENCE_S
 from tests.lithos.network.lan import Namespace

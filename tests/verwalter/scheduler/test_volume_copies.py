@@ -5,10 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.model import excluded_volumes
 from manor.model.reports import Sandbox
 from manor.model.role_state import Parent, merge_cluster
-from manor.volumes.pin import Arrival, VolumePin
+from manor.volumes.pin import Arrival, VolumePin, excluded_volumes
 from manor.volumes.policy.copies import stale_holders
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action

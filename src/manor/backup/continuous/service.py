@@ -21,12 +21,12 @@ from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.continuous.span_summary import Progress, SpanSummary
 from manor.backup.continuous.streamer import SPOOLS, Streamer
 from manor.backup.journal import logging_errors
-from manor.backup.model import Target, excluded_volumes, failure_of
+from manor.backup.model import Target, failure_of
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure, Continuity
-from manor.volumes.pin import State, VolumePin
+from manor.volumes.pin import State, VolumePin, excluded_volumes
 
 TICK_S: Final = 1.0
 FIRST_INCREMENT_AFTER_S: Final = 30.0  # a new volume's database is set up first

@@ -7,8 +7,8 @@ import sys
 from functools import partial
 
 from manor.backup.history import UnclearChoice
-from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
+from manor.backup.restore_plan import is_selected
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.data.backup_restore import parse_time, restore
@@ -18,8 +18,9 @@ from manor.client.conditions.volumes import backups_listed
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.config.errors import ManorError, NotFound
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes, is_selected
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
+from manor.volumes.pin import excluded_volumes
 
 
 def _nodes(context: Context) -> BackupNodes:

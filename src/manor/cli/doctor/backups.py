@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volumes.pin import excluded_volumes
 
 
 def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

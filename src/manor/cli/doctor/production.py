@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.backup.model import excluded_volumes
 from manor.backup.protocol import Request, Response
 from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
@@ -18,6 +17,7 @@ from manor.ports import CANTAL_PORT
 from manor.provision.receivers import list_receivers
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volumes.pin import excluded_volumes
 
 
 def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

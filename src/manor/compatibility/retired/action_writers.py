@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from manor.client.connection import Connection
 from manor.http.client import Client
 from manor.model.actions import Action, VersionChange
-from manor.model.cluster_actions import AllowDomain, NodeAction, VolumeAction
+from manor.model.cluster_actions import AdmitNode, AllowDomain, CheckVolumeMove
 
 if TYPE_CHECKING:
     from manor.demo.example_site import GuestBook
@@ -23,7 +23,10 @@ UPDATES: Final = {
 
 
 def _untyped(base: Any, fields: dict[str, Any]) -> Any:
-    """Return a subclass of an action whose document has any further fields, as a custom scheduler may expect."""
+    """Return a subclass of an action whose document has any further fields, as a custom scheduler may expect.
+
+    `base` only lends its fields. It is never NodeAction or VolumeAction, whose direct subclasses the scheduler accepts.
+    """
 
     def to_document(self: Action) -> dict[str, Any]:
         typed = {key: value for key, value in base.to_document(self).items() if key != "action" and value is not None}
@@ -66,11 +69,11 @@ def empty_option(services: Sequence[str]) -> dict[str, list[str]]:
 def node_action(agent: Client, action: str, node: str, **fields: object) -> str:
     from manor.cli.nodes.removal import change_node
 
-    return change_node(agent, _untyped(NodeAction, {"action": action, **fields})(node=node))
+    return change_node(agent, _untyped(AdmitNode, {"action": action, **fields})(node=node))
 
 
 def act_on_volume(self: VolumeAccess, action: str, key: str, **fields: str) -> str:
-    return str(self.apply(_untyped(VolumeAction, {"action": action, **fields})(volume=key)).message)
+    return str(self.apply(_untyped(CheckVolumeMove, {"action": action, **fields})(volume=key)).message)
 
 
 def act_on_site(self: GuestBook, **action: object) -> None:

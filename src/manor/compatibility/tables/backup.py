@@ -8,13 +8,17 @@ CHANGES = Changes(
         "backup.watchdog": "kernel.watchdog",
     },
     names={
+        "backup.daemon:is_due": "backup.due:is_due",
         "backup.databases:require_loaded": "compatibility.retired.unused.backup:require_loaded",
         "backup.databases:shell": "shell:shell_command",
         "backup.methods:capture": "compatibility.retired.unused.backup:capture",
         "backup.model:Snapshot": "BackupSnapshot",
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
         "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
+        "backup.model:excluded_volumes": "volumes.pin:excluded_volumes",
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
+        "backup.restore:SWAP_WITHIN_S": "backup.pending_swap:SWAP_WITHIN_S",
+        "backup.restore:is_being_replaced": "backup.pending_swap:is_being_replaced",
         "backup.restore_points:list_points": "compatibility.retired.unused.backup:list_points",
     },
     members={

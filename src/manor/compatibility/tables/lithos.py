@@ -48,6 +48,7 @@ CHANGES = Changes(
         "lithos.instance.health_checks:waits_to_be_accepted": "is_in_accept_queue",
         "lithos.instance.host:held": "host_lock",
         "lithos.instance.start:end_all": "kill_leftovers",
+        "lithos.instance.start:is_alive": "kernel.process:is_alive",
         "lithos.instance.volume_guard:LEADER_AWAITED_S": "model.limits:SCHEDULE_AWAITED_S",
         "lithos.instance.volume_guard:volume_in_doubt": "compatibility.retired.nodes:volume_in_doubt",
         "lithos.master.file_watcher:FileKeeper": "FileWatcher",

@@ -6,6 +6,7 @@ CHANGES = Changes(
     names={
         "provision.clusters:ASK_AGAIN_S": "client.wait:EVERY_S",
         "provision.clusters:BACK_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
+        "provision.clusters:CANTAL_PORT": "ports:CANTAL_PORT",
         "provision.clusters:LED_AGAIN_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
         "provision.clusters:RemoteFailed": "provision.remote:RemoteFailed",
         "provision.clusters:act": "compatibility.retired.action_writers:act",

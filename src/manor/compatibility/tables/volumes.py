@@ -34,5 +34,6 @@ CHANGES = Changes(
     },
     members={
         "volumes.policy.actions:PinActions.apply": "compatibility.retired.action_readers:apply_to_pins",
+        "volumes.presence:OwnVolumes.is_in_doubt": "compatibility.retired.unused.volumes:is_in_doubt",
     },
 )

@@ -17,6 +17,7 @@ import msgspec
 from manor.container import terminal
 from manor.container.launch import Container, LaunchFailed
 from manor.kernel import process
+from manor.kernel.process import is_alive
 from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.commands.detach import fork_to_background
 from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
@@ -39,7 +40,6 @@ from manor.lithos.instance.start import (
     Started,
     command_record,
     find_main_process,
-    is_alive,
     kill_leftovers,
     remove,
     start,

@@ -53,8 +53,8 @@ def run(options: argparse.Namespace) -> int:
     sandbox = options.sandbox
     require_sandbox(places, sandbox)
     text = read_bounded(options.new_config, str(options.new_config), LITHOS)
-    keep_going = options.keep_going
-    report = check(places, Alternate(sandbox, str(options.new_config), text), say, keep_going=keep_going)
+    alternate = Alternate(sandbox, str(options.new_config), text)
+    report = check(places, alternate, say, keep_going=options.keep_going)
     others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
     for line in (*report.warnings, *others):
         print(f"warning: {line}", file=sys.stderr)

@@ -21,7 +21,7 @@ from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
-from manor.volumes.disk.volumes_dir import make_volumes_dir as make_volumes_dir
+from manor.volumes.disk.volumes_dir import make_volumes_dir
 
 NOBODY: Final = 65_534
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from manor.kernel import mounts
 from manor.kernel.loop_devices import BLOCK_BYTES, attached_loop_device
-from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.own_ids import closing_fd
+from manor.volumes.disk.volumes_dir import make_volumes_dir
 
 SEARCH_PATH: Final = "/usr/sbin:/sbin:/usr/bin:/bin"
 FORMAT_WITHIN_S: Final = 60.0

@@ -28,13 +28,13 @@ from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
-from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.live_tree import opened_file, opened_path
 from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree, mark_as_shipped
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
+from manor.volumes.disk.volumes_dir import make_volumes_dir
 from manor.volumes.replaced import replaced_contents
 
 

@@ -26,7 +26,6 @@ from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, namespaces, process
 from manor.kernel.files import remove_tree
 from manor.kernel.low_ports import allow_low_ports
-from manor.kernel.process import is_alive as is_alive
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.databases.commands import Command, commands_run_by
 from manor.lithos.databases.start_scripts import commands_in_scripts

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.instance.data_volumes import make_volumes_dir
 from manor.lithos.instance.host import Host
 from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 from manor.volumes.attached import NotAttached, replicated_path
+from manor.volumes.disk.volumes_dir import make_volumes_dir
 from manor.volumes.fence import VolumeFenced, require_unfenced
 from manor.volumes.presence import (
     DiskNotMounted,

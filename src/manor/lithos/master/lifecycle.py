@@ -18,6 +18,7 @@ from manor.container import seccomp, seccomp_allowlist
 from manor.container.launch import parse_pids
 from manor.kernel import cgroups, process
 from manor.kernel.files import UNFINISHED
+from manor.kernel.process import is_alive
 from manor.kernel.sd_notify import notify
 from manor.kernel.threads import grow_descriptor_table
 from manor.lithos.errors import Fatal
@@ -28,7 +29,7 @@ from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_grou
 from manor.lithos.instance.image_layers import drop_unused_layers
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets
-from manor.lithos.instance.start import is_alive, kill_leftovers, with_pids
+from manor.lithos.instance.start import kill_leftovers, with_pids
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import PROCESS_NAME, read_master_config
 from manor.lithos.master.lock import MasterLock

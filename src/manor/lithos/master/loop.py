@@ -24,6 +24,7 @@ from manor.kernel import cgroups, pidfds, process
 from manor.kernel.clock import ClockSteps, wall_offset_s
 from manor.kernel.cpu_meter import CpuMeter, has_advanced
 from manor.kernel.files import remove_tree
+from manor.kernel.process import is_alive
 from manor.kernel.sd_notify import notify, watchdog_interval_s
 from manor.lithos import events as e
 from manor.lithos.boot_hold import BootHold
@@ -45,7 +46,6 @@ from manor.lithos.instance.start import (
     Request,
     Started,
     find_main_process,
-    is_alive,
     kill_leftovers,
     remove,
     start,

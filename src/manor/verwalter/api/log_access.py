@@ -10,8 +10,7 @@ from typing import Any
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
-from manor.http.read_limits import may_read as may_read
-from manor.http.read_limits import with_read_limits
+from manor.http.read_limits import may_read, with_read_limits
 from manor.http.routes import Handler
 from manor.verwalter.api.forwarding import call
 

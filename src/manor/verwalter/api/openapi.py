@@ -139,7 +139,8 @@ def build_schemas() -> tuple[dict[str, Any], dict[str, Any]]:
     types = [*(operation.response for operation in OPERATIONS.values()), models.ErrorResponse, models.ActionQueued]
     schemas, components = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
     for name, schema in components.items():
-        if (model := getattr(models, name, None)) is not None and model.__module__ == models.__name__:
+        model = ActionResult if name == ActionResult.__name__ else vars(models).get(name)
+        if model is not None and model.__module__ in (models.__name__, ActionResult.__module__):
             fields = msgspec.structs.fields(model)  # defaults are for decoding: the server sends these fields anyway
             schema["required"] = [field.encode_name for field in fields if field.default is not msgspec.UNSET]
     return dict(zip(OPERATIONS, schemas, strict=False)), components

@@ -14,7 +14,7 @@ from manor.lithos.formats.ingress_ports import IngressPort
 from manor.model.ingress.proxies import client_directives
 from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.locations import domain_locations, http_variables
-from manor.verwalter.ingress.plan import IngressPlan as IngressPlan
+from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 
 PLAN_FILE: Final = "plan.json"

@@ -32,7 +32,8 @@ from manor.model.schedule import Envelope, found_at
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
-from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE, IngressPlan
+from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE
+from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.stored_plan import encode_plan
 from manor.verwalter.settings import Settings
 

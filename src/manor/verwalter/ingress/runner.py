@@ -47,12 +47,12 @@ from manor.verwalter.ingress.nginx import (
     PLAN_FILE,
     STATUS_FILE,
     STREAM_MODULE,
-    IngressPlan,
     Listener,
     listeners_of,
     public_ports,
     render,
 )
+from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.probes import Prober
 from manor.verwalter.ingress.stored_plan import decode_plan
 
