@@ -27,7 +27,7 @@ def test_exec_and_run_find_the_same_service(project, name):
     selection = ProjectSelection(chosen_name=project)
     context = SimpleNamespace(options=SimpleNamespace(service=name), project=selection)
     assert run._select_service(context, ClusterView(Schedule(schedule()), nodes())) == ("shop", "web")
-    assert selection.service(name, schedule()) == ("shop", "web")
+    assert selection.service(name, Schedule(schedule())) == ("shop", "web")
 
 
 @pytest.mark.parametrize("command", [exec.main, run.run])
@@ -48,7 +48,7 @@ def test_commands_that_replace_data_are_confirmed_alike(command, words):
 def test_a_project_narrows_the_list_of_volumes(monkeypatch, capsys, words, listed):
     inventory = Inventory({key: VolumeInfo(key, "dead") for key in ("blog/data", "shop/data")}, set())
     monkeypatch.setattr(Context, "cluster", None)
-    monkeypatch.setattr(Context, "agent", SimpleNamespace(get=decoding(lambda _: ({"data": {}}))))
+    monkeypatch.setattr(Context, "agent", SimpleNamespace(get=decoding(lambda _: {"data": {}})))
     monkeypatch.setattr(volumes, "fetch_inventory", lambda _: inventory)
     assert volumes.main(["--json", *words]) == 0
     assert [volume["name"] for volume in json.loads(capsys.readouterr().out)] == listed

@@ -74,7 +74,7 @@ def run(nodes, monkeypatch, capsys):
     @decoding
     def get(path):
         if path == "/v1/nodes":
-            return nodes
+            return {name: {} for name in nodes}
         if path == "/v1/schedule":
             return {"data": {"nodes": {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web"}}}}}}}}
         query = dict(parse_qsl(urlsplit(path).query))

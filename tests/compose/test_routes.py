@@ -17,7 +17,8 @@ from manor.features import Feature
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes, scheduled_routes
-from manor.model.reports import INGRESS_FORMAT
+from manor.model.reports import INGRESS_FORMAT, NodeReport
+from manor.model.responses import NodeInfo
 from manor.model.rules.releases import declared_role, for_older_clients
 from tests.client.responses import decoding
 from tests.compose.test_compiler import Compiled
@@ -194,7 +195,7 @@ def test_the_compress_middleware_becomes_an_option(tmp_path, label, compress):
     ("known", "compress", "refused"), [(2, False, False), (2, True, True), (INGRESS_FORMAT, True, False)]
 )
 def test_only_compress_needs_the_newest_ingress(known, compress, refused):
-    node = SimpleNamespace(state="alive", report=SimpleNamespace(ingress_format=known))
+    node = NodeInfo(state="alive", report=NodeReport(id="1", hostname="a", at=0, ingress_format=known))
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": {"a": node}}
     routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
     problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)
@@ -252,7 +253,7 @@ def test_the_mode_of_a_port(tmp_path, port, published, warning):
 
 
 def test_host_mode_needs_direct_ports():
-    sandbox = SimpleNamespace(allowances_of=lambda _: Allowances(ports=((25, 25),)))
+    sandbox = {"allowances": {"shop": Allowances(ports=((25, 25),))}}
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": sandbox, "/v1/nodes?brief=1": {}}
     routes = declared_routes("shop/web", {"publish": ["25:25 host"]})
     (problem,) = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes).values()
@@ -265,8 +266,8 @@ def test_host_mode_needs_direct_ports():
 )
 @pytest.mark.parametrize("features", [None, list(Feature)])
 def test_older_nodes_are_named(key, declared, features):
-    report = SimpleNamespace(ingress_format=INGRESS_FORMAT, state_format=2, features=features)
-    nodes = {"a": SimpleNamespace(state="alive", report=report)}
+    report = NodeReport(id="1", hostname="a", at=0, ingress_format=INGRESS_FORMAT, state_format=2, features=features)
+    nodes = {"a": NodeInfo(state="alive", report=report)}
     responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": nodes}
     routes = declared_routes("shop/web", declared)
     problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)

@@ -125,7 +125,7 @@ def test_status_names_a_volume_with_an_obstacle_but_not_its_files():
     ],
 )
 def test_the_age_rises_while_the_status_stands_still(backups, pinned, minutes):
-    schedule = {"state": {"_cluster": {"volumes": {KEY: {"off_site": pinned}}}}}
+    schedule = {"state": {"_cluster": {"volumes": {KEY: {"host": "a", "ts": 0, "off_site": pinned}}}}}
     assert backup_ages(backups, Schedule(schedule), NOW) == {KEY: 60 * minutes}
     assert backup_ages(backups, Schedule(schedule), NOW + 7000) == {KEY: 60 * minutes + 7}
     assert backup_ages(replace(backups, due={}), Schedule(schedule), NOW) == {}

@@ -12,7 +12,7 @@ from manor.volume_operations.access import VolumeAccess
 from tests.client.responses import decoding
 from tests.provision.simulated_nodes import Computer, Machines
 
-AGENT = SimpleNamespace(get=decoding(lambda path: ({"a": {}, "b": {}})))
+AGENT = SimpleNamespace(get=decoding(lambda path: {"a": {}, "b": {}}))
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ def test_volumes_reach_it(cluster):
     with pytest.raises(ManorError, match="`c` is not in the cluster"):
         transfer.remote("c")
     with pytest.raises(ManorError, match="no SSH login is known for `c`"):
-        VolumeAccess(cluster, SimpleNamespace(get=decoding(lambda path: ({"c": {}}))), print).remote("c")
+        VolumeAccess(cluster, SimpleNamespace(get=decoding(lambda path: {"c": {}})), print).remote("c")
 
 
 def test_exec_reaches_it(cluster):

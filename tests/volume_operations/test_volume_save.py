@@ -57,7 +57,7 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
             return Volume(volume).can_spool()
 
     report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
-    agent = SimpleNamespace(get=decoding(lambda _: ({"node1": NodeInfo(state="alive", report=report)})))
+    agent = SimpleNamespace(get=decoding(lambda _: {"node1": NodeInfo(state="alive", report=report)}))
     with target.open("wb") as output:
         LocalTransfer(None, agent, print).save("shop/data", "node1", output)
 

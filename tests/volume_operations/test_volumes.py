@@ -382,7 +382,7 @@ def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, co
     role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": [command]}}}
     transfer = SimpleNamespace(
         schedule=lambda: Schedule({"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}}),
-        agent=SimpleNamespace(get=decoding(lambda _: ({}))),
+        agent=SimpleNamespace(get=decoding(lambda _: {})),
         remote=lambda _: SimpleNamespace(command=lambda _: [command]),
         watch=lambda *_: None,
     )

@@ -25,7 +25,7 @@ from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
-from manor.volumes.pin import State, VolumePin, excluded_volumes
+from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 2.0
 _HOUR_MS: Final = 3_600_000
@@ -40,7 +40,7 @@ def _own_pins(node: Node, schedule: Schedule) -> dict[str, VolumePin]:
 def live_volumes(node: Node) -> list[str]:
     """Return the volumes that this node backs up. A stale copy is never among them."""
     schedule = node.schedule()
-    excluded = excluded_volumes(schedule)
+    excluded = schedule.excluded_volumes
     return [key for key, pin in _own_pins(node, schedule).items() if pin.state is State.PRESENT and key not in excluded]
 
 

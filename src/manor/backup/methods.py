@@ -14,11 +14,10 @@ from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
 from manor.backup.split_databases import outside_parts, without_fragments
 from manor.model.backup_status import UNSAFE
-from manor.volumes.pin import excluded_volumes
 
 
 def is_excluded(target: Target) -> bool:
-    return f"{target.sandbox}/{target.name}" in excluded_volumes(target.schedule)
+    return f"{target.sandbox}/{target.name}" in target.schedule.excluded_volumes
 
 
 def captures(target: Target, work: Path) -> Iterator[Capture]:

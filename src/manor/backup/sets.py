@@ -14,7 +14,6 @@ from typing import Final
 from manor.backup.history import format_time
 from manor.backup.model import BackupSnapshot
 from manor.model.schedule_parts import Schedule
-from manor.volumes.pin import excluded_volumes
 
 FILES: Final = "live"  # the method of a volume without a database
 
@@ -30,7 +29,7 @@ def database_volumes(schedule: Schedule) -> set[str]:
     for name, role in schedule.roles.items():
         volumes = schedule.partial_state_of(name).databases
         found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())
-    return {key for key in found - excluded_volumes(schedule) if key in pins and pins[key].exists}
+    return {key for key in found - schedule.excluded_volumes if key in pins and pins[key].exists}
 
 
 def complete_sets(

@@ -36,7 +36,6 @@ from manor.volume_operations.release_times import fetch_periods
 from manor.volume_operations.restored_logins import reporting_logins
 from manor.volume_operations.verify import verify_operation
 from manor.volumes.operation import Operation, Step
-from manor.volumes.pin import excluded_volumes
 from manor.volumes.space import Space, require_space, require_space_inside
 
 
@@ -186,7 +185,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
         inventory=inventory,
         move_sources=move_sources,
         mounts=deployed_mounts(schedule, request.target_of(project)),
-        excluded=excluded_volumes(schedule),
+        excluded=schedule.excluded_volumes,
         draining={host for host, member in members.items() if member.mode.mode != "active"},
     )
     if request.node is not None:

@@ -26,7 +26,7 @@ from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure, Continuity
-from manor.volumes.pin import State, VolumePin, excluded_volumes
+from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 1.0
 FIRST_INCREMENT_AFTER_S: Final = 30.0  # a new volume's database is set up first
@@ -111,7 +111,7 @@ class Service:
         self._read_stamps = stamps
         self._refresh_at = time.monotonic() + _REFRESH_EVERY_S
         schedule = self._node.schedule()
-        excluded = excluded_volumes(schedule)
+        excluded = schedule.excluded_volumes
         pins = {key: pin for key, pin in schedule.pins.items() if pin.host == self._node.name}
         pins = {key: pin for key, pin in pins.items() if pin.state is State.PRESENT and key not in excluded}
         spooled = ["/".join(spool.parts[-4:-2]) for spool in self._node.directory.glob(f"volumes/*/*/{SPOOLS}/*")]

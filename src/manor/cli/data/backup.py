@@ -20,7 +20,6 @@ from manor.config.errors import ManorError, NotFound
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
-from manor.volumes.pin import excluded_volumes
 
 
 def _nodes(context: Context) -> BackupNodes:
@@ -69,7 +68,7 @@ def _drill(context: Context) -> int:
     pins = {key: pin for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name)}
     if not pins:
         raise NotFound("there is no such volume; see `manor volumes`")
-    excluded = excluded_volumes(nodes.transfer.schedule())
+    excluded = nodes.transfer.schedule().excluded_volumes
     for key, pin in pins.items():
         if key in excluded:
             print(f"{key}: excluded")

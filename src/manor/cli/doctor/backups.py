@@ -10,7 +10,6 @@ from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volumes.pin import excluded_volumes
 
 
 def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -18,7 +17,7 @@ def check_backups(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         return  # machines that are not nodes yet
     try:
         nodes = BackupNodes(VolumeAccess(cluster, cluster.any_agent(), lambda _: None))
-        inventory, excluded = nodes.inventory(), excluded_volumes(nodes.transfer.schedule())
+        inventory, excluded = nodes.inventory(), nodes.transfer.schedule().excluded_volumes
     except ManorError:
         return  # `check_problems` reports it
     volumes = [volume for volume in inventory.volumes.values() if not volume.backups and volume.name not in excluded]

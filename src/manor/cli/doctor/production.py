@@ -17,7 +17,6 @@ from manor.ports import CANTAL_PORT
 from manor.provision.receivers import list_receivers
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volumes.pin import excluded_volumes
 
 
 def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -31,7 +30,7 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
     try:
         nodes = BackupNodes(VolumeAccess(cluster, cluster.any_agent(), lambda _: None))
         inventory = nodes.inventory()
-        excluded = excluded_volumes(nodes.transfer.schedule())
+        excluded = nodes.transfer.schedule().excluded_volumes
     except ManorError as error:
         yield Finding("off-site", Verdict.WARNING, f"unknown: {error}")
         return

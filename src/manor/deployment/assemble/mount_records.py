@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.compose.parser.model import Project
 from manor.delivery.project_section import MountRecord
-from manor.deployment.services import schedule_of
 from manor.http.client import Client
 from manor.model.release import ReleaseSpec
-from manor.volumes.pin import VolumePin, read_pins
+from manor.volumes.pin import VolumePin
 
 
 def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, VolumePin]:
@@ -18,7 +18,7 @@ def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, Volume
     if not any(mount.type == "bind" for service in project.spec.services.values() for mount in service.volumes):
         return {}
     prefix = f"{project.name}/"
-    pins = read_pins(schedule_of(agent.get("/v1/schedule")))
+    pins = fetch_schedule(agent).pins
     return {key.removeprefix(prefix): pin for key, pin in pins.items() if key.startswith(prefix)}
 
 
