@@ -8,7 +8,6 @@ import pytest
 
 from manor.backup import on_node, stored
 from manor.cli.data import backup
-from manor.cli.data.backup_first import back_up_roles
 from manor.cli.doctor.backups import check_backups
 from manor.config.errors import ManorError
 from manor.model.schedule_parts import Schedule
@@ -16,6 +15,7 @@ from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations import backup_nodes
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_first import back_up_roles
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.disk.volume import Volume
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401

@@ -17,7 +17,7 @@ from manor.cli.services import cp
 from manor.compose.local.background import BackgroundRun, LocalService, RunState
 from manor.compose.records import recorded_external_volumes
 from manor.config.errors import ManorError
-from manor.deployment.plan.review import describe_manual_counts
+from manor.deployment.plan.review import check_manual_counts
 from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
 from manor.deployment.services import ClusterView
 from manor.http.client import Refused
@@ -152,7 +152,7 @@ def test_a_service_is_not_stopped_while_a_node_still_reports_it():
 
 
 def test_a_deployment_warns_of_a_manual_count():
-    (warning,) = describe_manual_counts(Schedule(schedule()), "shop", {"db", "web"})
+    (warning,) = map(str, check_manual_counts(Schedule(schedule()), "shop", {"db", "web"}))
     assert "db was stopped by ann" in warning and "`manor scale -p shop db=auto`" in warning
 
 

@@ -9,6 +9,7 @@ from manor.cli.nodes.removal import NodeRemoval
 from manor.cli.projects import kill, run, scale
 from manor.cli.services import run_containers
 from manor.delivery.progress import LinesDisplay
+from manor.deployment.plan.steps import Plan
 from manor.deployment.services import ClusterView
 from manor.provision.clusters import Host
 from tests.deployment.scheduled_cluster import ScheduledCluster
@@ -183,7 +184,8 @@ def test_ending_all_services_warns_of_a_run_that_began_meanwhile(cluster, monkey
     runs = []
     late = SimpleNamespace(name="migrate-run-1", service="migrate")
     monkeypatch.setattr(ClusterView, "runs", lambda view, _: vars(view).setdefault("seen", [*runs]))
-    monkeypatch.setattr(module, "change_services", lambda *_: runs.append(late))
+    monkeypatch.setattr(module, "accept_changes", lambda *_: runs.append(late) or [Plan("site")])
+    monkeypatch.setattr(module, "require_root", lambda *_: None)
     assert "`manor stop migrate-run-1 -p site`" in cluster.manor(command)
 
 

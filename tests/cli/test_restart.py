@@ -23,7 +23,7 @@ def run(monkeypatch, names, deployed):
     services = {name: ServiceStatus(project="shop", service=name, **SERVICES[name]) for name in deployed}
     view = SimpleNamespace(projects=["shop"], services=lambda _: services, nodes={})
     monkeypatch.setattr(restart, "read_state", lambda *_: None)
-    monkeypatch.setattr(restart, "change_services", lambda _, change: events.extend(change.wanted.restarted))
+    monkeypatch.setattr(restart, "apply_change", lambda _, change: events.extend(change.wanted.restarted))
     project = SimpleNamespace(services=lambda names: ("shop", names))
     options, connection = SimpleNamespace(names=names), SimpleNamespace(view=lambda **_: view)
     restart._run(SimpleNamespace(project=project, options=options, connection=connection, warn=events.append))

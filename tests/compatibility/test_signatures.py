@@ -105,6 +105,9 @@ def problems(module, released):
         yield definition.name, constructor_problem(definition, current)
         for method in definition.body:
             if isinstance(method, FUNCTIONS) and (method.name == "__init__" or not method.name.startswith("_")):
+                is_property = any(ast.unparse(decorator).endswith("property") for decorator in method.decorator_list)
+                if is_property and method.name in getattr(current, "__dataclass_fields__", ()):
+                    continue
                 found = getattr(current, method.name, None)
                 problem = "is gone" if found is None else function_problem(method, found, is_method=True)
                 yield f"{definition.name}.{method.name}", problem

@@ -18,7 +18,7 @@ from manor.cli.projects import deploy
 from manor.compose import encryption
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, check_metadata
-from manor.deployment.assemble import image_volumes
+from manor.deployment.assemble import compose_project, image_volumes, native_project
 from manor.deployment.execute import upload
 from manor.http.client import Refused
 from manor.model.reports import CONTAINER_FORMAT
@@ -173,8 +173,9 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(["Linux", "here", "", "", "x86_64"]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: node)
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
-    monkeypatch.setattr(deploy, "needs_node", lambda *_: False)
-    monkeypatch.setattr(deploy, "build_roles", build_without_vagga)
+    monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
+    monkeypatch.setattr(compose_project, "build_roles", build_without_vagga)
+    monkeypatch.setattr(native_project, "build_roles", build_without_vagga)
     monkeypatch.setattr(image_volumes, "_inspect", lambda *_: [])
     monkeypatch.setattr(encryption, "encrypt_secret", lambda *_: "ciphertext")
     monkeypatch.setattr(upload, "deliver", lambda *_, **__: None)

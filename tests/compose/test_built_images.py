@@ -10,13 +10,14 @@ import pytest
 
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.assemble.build_images import build as build_images
-from manor.deployment.assemble.executables import require_executables
+from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.shipped_notices import review_shipped_files
-from manor.deployment.assemble.unknown_accounts import require_accounts
-from manor.deployment.assemble.volume_notices import describe_volumes
+from manor.deployment.assemble.shipped_notices import check_shipped_files
+from manor.deployment.assemble.unknown_accounts import check_accounts
+from manor.deployment.assemble.volume_notices import check_built_volumes
 from manor.deployment.file_times import image_times
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
@@ -56,20 +57,20 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     web = first.metadata["daemons"]["web"]
     assets, kept = web["named_volumes"]
     assert assets == "assets" and len(web["shipped_volumes"]) == 1
-    (notice,) = describe_volumes(spec, first, ReleaseSpec(), ())
+    (notice,) = map(str, check_built_volumes(spec, first, ReleaseSpec(), ()))
     assert f"/var/lib/app is kept in the volume `{kept}`" in notice and "keep-image-volumes: false" in notice
 
     spec, checked_out_again = build(b"old", 2000)
-    assert list(describe_volumes(spec, checked_out_again, first.spec, [assets, kept])) == []
+    assert list(check_built_volumes(spec, checked_out_again, first.spec, [assets, kept])) == []
     assert checked_out_again.metadata == first.metadata
 
     for name in ("open.db", "open.db-wal", "closed.db"):
         (project.root / "pages" / name).write_text("rows")
     spec, changed = build(b"new", 2000)
-    (notice,) = describe_volumes(spec, changed, first.spec, [assets, kept])
+    (notice,) = map(str, check_built_volumes(spec, changed, first.spec, [assets, kept]))
     assert "warning: the volume `assets` hides files in /static" in notice
     was_shipped = ReleaseSpec.read({"daemons": {"web": {"shipped_volumes": [assets]}}})
-    frozen, journal = review_shipped_files(changed, was_shipped, [assets])
+    frozen, journal = map(str, check_shipped_files(changed, was_shipped, [assets]))
     assert "`assets` keeps its files and gets no updates" in frozen
     assert "pages/open.db is shipped without the changes in its -wal file" in journal
 
@@ -94,7 +95,7 @@ def test_a_scheduled_job_is_warned_of_its_anonymous_volumes(project, monkeypatch
         (project.root / name).write_text(text)
     project.out("_build", "--layered", "shop-job")
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
-    notices = describe_volumes(compiled.project, release, ReleaseSpec(), ())
+    notices = map(str, check_built_volumes(compiled.project, release, ReleaseSpec(), ()))
     assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
 
 
@@ -120,7 +121,7 @@ def test_before_deploy_gets_the_volumes_that_its_service_has_named(
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
     of_command = release.metadata["commands"]["web-before-deploy"].get("named_volumes", ())
     assert len(set(of_command) & set(release.metadata["daemons"]["web"]["named_volumes"])) == shared
-    notices = describe_volumes(compiled.project, release, running, ())
+    notices = map(str, check_built_volumes(compiled.project, release, running, ()))
     assert sum("`before-deploy` does not see" in notice for notice in notices) == 2 - shared
 
 
@@ -176,7 +177,9 @@ def test_a_program_that_the_image_lacks_is_refused_at_its_line(project, monkeypa
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
         project.out("_build", "--layered", "shop-web")
-        require_executables(compiled.project, release_of(project.root, "shop", ProjectRole(**compiled.native.role)))
+        Review(print).report(
+            check_executables(compiled.project, release_of(project.root, "shop", ProjectRole(**compiled.native.role)))
+        )
 
     check()
     check("command: /data/app", "volumes: [/data]")
@@ -211,6 +214,6 @@ def test_an_account_that_the_image_lacks_is_named_at_its_line(project, monkeypat
         build_images(project.root, ["shop-web"], QuietDisplay(Mock()), ["_build", "--layered"])
     for option, account in {"user: apq": "user `apq`", "group_add: [staff]": "group `staff`"}.items():
         with pytest.raises(DeployFailed, match=f"^compose.yaml:4:5: web: the image's {account}"):
-            require_accounts(*write(option))
-    require_accounts(*write("user: app"))
-    require_accounts(*write("user: apq", image="newer"))  # it is not built
+            Review(print).report(check_accounts(*write(option)))
+    Review(print).report(check_accounts(*write("user: app")))
+    Review(print).report(check_accounts(*write("user: apq", image="newer")))  # it is not built

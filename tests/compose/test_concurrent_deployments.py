@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.projects import deploy
+from manor.deployment.assemble import compose_project
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.deployment.test_safeguard import Cluster
@@ -39,8 +40,8 @@ def test_each_builds_from_its_own_values(tmp_path, monkeypatch, second_project):
 
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: SimpleNamespace(any_agent=lambda: cluster))
     monkeypatch.setattr(deploy, "QuietDisplay", lambda _: cluster)
-    monkeypatch.setattr(deploy, "needs_node", lambda *_: False)
-    monkeypatch.setattr(deploy, "build_roles", build)
+    monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
+    monkeypatch.setattr(compose_project, "build_roles", build)
     with ThreadPoolExecutor() as pool:
         first = start("shop", "apple")
         wait_until(lambda: building or first.done())

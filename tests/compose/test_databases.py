@@ -4,7 +4,7 @@ import pytest
 
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.assemble.databases import find_start_first_databases, review_dumps
+from manor.deployment.assemble.databases import check_dumps, find_start_first_databases
 from manor.deployment.release import DeployFailed
 from manor.volumes.stores import Store
 from tests.compose.unbuilt_release import release_with, with_databases
@@ -29,7 +29,8 @@ def build(directory, declared, text=COMPOSE, has_scripts=False, **fields):
 
 
 def review(directory, declared, **options):
-    return find_start_first_databases(*build(directory, declared, **options))
+    found = find_start_first_databases(*build(directory, declared, **options))
+    return {name: str(finding) for name, finding in found.items()}
 
 
 @pytest.mark.parametrize(("new", "is_hazard"), [("/data/pg15", True), ("/elsewhere", True), ("/data/./pg/", False)])
@@ -92,7 +93,7 @@ def test_a_release_records_the_file_that_redis_loads(tmp_path, arguments, settin
 def test_a_dump_of_a_part_of_a_volume_is_announced(subpath, warnings):
     document = with_mounts(db="all/db:/data", web=f"all/{subpath}:/files")
     release = release_with(document | {"role": {"backups": {"all": {"command": ["pg_dumpall"]}}}})
-    assert len(list(review_dumps(release))) == warnings
+    assert len(list(check_dumps(release))) == warnings
 
 
 def test_only_the_database_loses_start_first(tmp_path):

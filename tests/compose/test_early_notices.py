@@ -1,17 +1,17 @@
 """What a deployment says about volumes before anything is pulled or built, with real image layouts and skopeo."""
 
-import argparse
-from pathlib import Path
-
 import pytest
 
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release, read_release, without_mounts
-from manor.deployment.assemble.compose_project import ComposeDeployment
-from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.assemble.compilation import (
+    load_compose,
+)
+from manor.deployment.assemble.compose_project import prepare_build
+from manor.deployment.findings import Review
+from manor.deployment.options import DeployOptions
 from manor.deployment.plan.release_diff import differs
 from manor.deployment.queries import fetch_role
-from manor.deployment.question import OnHazard
 from manor.deployment.release import DeployFailed
 from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
@@ -57,10 +57,8 @@ def cluster(tmp_path, monkeypatch):
 def prepare(cluster, running, **changes):
     base = {"release": running, "fingerprint_key": "00", "machine": "x86_64"}
     cluster.responses["/v1/delivery/base/shop/v1"], cluster.said = base, []
-    options = {"file": [], "env_file": [], "profile": [], "project_name": "shop", "show": None, "remove_orphans": False}
-    deployment = ComposeDeployment(argparse.Namespace(**options | changes))
-    deployment.prepare(cluster, fetch_role(cluster, "shop"), "v1", cluster)
-    Safeguard(cluster, Path.cwd(), OnHazard.WARN, cluster).check_project(deployment.native, is_named=True)
+    source = load_compose(DeployOptions(project_name="shop", **changes))
+    prepare_build(cluster, source, fetch_role(cluster, "shop"), "v1", Review(cluster.say))
     return "\n".join(cluster.said)
 
 

@@ -1,19 +1,25 @@
 """Several checkouts deploy a tag that moves, with the real vagga, skopeo and buildah."""
 
-import argparse
 import json
 import os
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
 
+from manor.client.connection import Connection
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_images import build as build_images
-from manor.deployment.assemble.build_images import build_roles
-from manor.deployment.assemble.compose_project import ComposeDeployment
+from manor.deployment.assemble.compilation import (
+    load_compose,
+)
+from manor.deployment.assemble.compose_project import ComposeProject, prepare_build
+from manor.deployment.findings import Review
+from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import RoleInfo
 from tests.deployment.test_safeguard import Cluster
@@ -43,18 +49,19 @@ class Team:
         base = {"fingerprint_key": "00", "machine": os.uname().machine}
         self.cluster.responses["/v1/delivery/base/shop"] = base | {"release": {}}
         self.cluster.responses["/v1/delivery/base/shop/v1"] = base | {"release": self.release}
-        options = argparse.Namespace(
-            file=[], env_file=[], profile=[], project_name="shop", show=None, remove_orphans=True, builder="buildah",
-            pull=pull, no_build=no_build, keep_tags=keep_tags,
-        )  # fmt: skip
-        compose = ComposeDeployment(options)
-        role = compose.prepare(self.cluster, RoleInfo(versions=["v1"]), None if is_removed else "v1", self.cluster)
-
-        def build():
-            build_roles(options, root, {"shop": role}, QuietDisplay(Mock()), compose.vagga_file)
-            return role
-
-        release = compose.build_release(build, self.cluster)
+        options = DeployOptions(
+            project_name="shop",
+            remove_orphans=True,
+            builder="buildah",
+            pull=pull,
+            no_build=no_build,
+            keep_tags=keep_tags,
+        )
+        source = load_compose(options)
+        review = Review(self.cluster.say)
+        compiled = prepare_build(self.cluster, source, RoleInfo(versions=["v1"]), None if is_removed else "v1", review)
+        session = Session(Connection(self.cluster), QuietDisplay(Mock()))
+        (release,) = ComposeProject(source).build(session, compiled, review, ExitStack())
         self.release = release.metadata
         (layer,) = (
             root / ".vagga/.roots" / name / "root"

@@ -3,16 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
-from manor.cli.projects.password_check import check_passwords
 from manor.client.connection import Connection
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
+from manor.deployment.findings import Severity
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.session import Session
 from manor.deployment.state import ProjectState
+from manor.volume_operations.password_check import check_logins
 from tests.compose.unbuilt_release import release_with, with_databases
 
 AGE = "-----BEGIN AGE ENCRYPTED FILE-----\\n{}\\n-----END AGE ENCRYPTED FILE-----\\n"
@@ -72,6 +73,8 @@ def test_a_service_counts_as_a_database_once_a_node_has_seen_one(release):
 def test_a_database_that_is_not_running_is_a_hazard(release):
     changes = [Change(running(release("one")), Wanted(release=release("two")))]
     session = Session(Connection(None), display=None, cluster=object())
-    [hazard] = check_passwords(session, changes, ChangeOptions())
+    [finding] = check_logins(session, changes, ChangeOptions())
+    assert finding.severity is Severity.HAZARD
+    hazard = finding.message
     assert "`db` change, but its database keeps its passwords, and is not running" in hazard
-    assert check_passwords(session, changes, ChangeOptions(allow_empty=["db"])) == []
+    assert list(check_logins(session, changes, ChangeOptions(allow_empty=["db"]))) == []

@@ -7,7 +7,7 @@ import pytest
 
 from manor.client.connection import Connection
 from manor.deployment.execute import follow
-from manor.deployment.execute.verifier import verify
+from manor.deployment.execute.verifier import verify_goals
 from manor.deployment.plan.goal import Goal
 from manor.deployment.session import Session
 
@@ -22,7 +22,7 @@ def test_only_a_running_job_of_the_abandoned_release_is_named(monkeypatch, slot,
     agent = SimpleNamespace(get=lambda path, kind=object: msgspec.convert(responses[path], kind))
     monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     lines = []
-    verify(
+    verify_goals(
         Session(Connection(agent), SimpleNamespace(say=lines.append), object()),
         [Goal(project="shop", version="v1", is_rollback=True)],
     )

@@ -26,7 +26,8 @@ from manor.compatibility.retired.deployment import start_rollbacks
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.deployment.assemble import build_images
-from manor.deployment.change import preload_steps
+from manor.deployment.assemble.build_images import preload_steps
+from manor.deployment.assemble.from_images import release_of
 from manor.deployment.execute import follow, last_lines, updates, upload
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan import release_diff
@@ -114,10 +115,10 @@ def test_without_a_release_file_all_that_the_image_configures_is_released(tmp_pa
     role = project.ProjectRole(image="./image")
     with pytest.raises(DeployFailed, match="there is no /config/"):
         (tmp_path / "image/config").mkdir(parents=True)
-        deploy.release_of(tmp_path, "site", role)
+        release_of(tmp_path, "site", role)
     for name, kind in {"web": "Daemon", "clean": "Command"}.items():
         (tmp_path / f"image/config/{name}.yaml").write_text(f"kind: {kind}\nexecutable: /bin/true\n")
-    assert deploy.release_of(tmp_path, "site", role).metadata == {
+    assert release_of(tmp_path, "site", role).metadata == {
         "commands": {"clean": {"config": "/config/clean.yaml", "image": "image"}},
         "daemons": {"web": {"config": "/config/web.yaml", "image": "image"}},
     }

@@ -2,16 +2,14 @@
 
 import os
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.projects import deploy
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.assemble.compose_checks import check_env_files
+from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
-from manor.deployment.question import OnHazard
 from manor.deployment.release import DeployFailed
 
 
@@ -31,9 +29,8 @@ def review(keys, name="staging", given=("staging.env",), deployed=()):
     project = load_project(Path.cwd(), os.environ, Selection(name=name, env_files=files), Diagnostics())
     options = DeployOptions(project_name=name, env_file=files, strict=True)
     lines = []
-    display = SimpleNamespace(say=lines.append)
     try:
-        deploy._review_env_files(options, project, deployed, Safeguard(None, Path(), OnHazard.REFUSE, display), display)
+        Review.of(options, lines.append).report(check_env_files(project, options, deployed))
     except DeployFailed:
         return lines, True
     return lines, False

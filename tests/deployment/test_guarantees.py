@@ -3,17 +3,14 @@
 import pytest
 
 from manor.client.connection import Connection
-from manor.deployment.change import apply_changes
 from manor.deployment.execute import upload
-from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.requests import deployment_of
-from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import CallbackDisplay, Session
 from manor.model.views.guarantees import STOP_FIRST, Effect
 from manor.model.views.overview import describe_project
 from manor.provision.clusters import Cluster, ClusterFile
 from tests.compose.unbuilt_release import unbuilt_release
+from tests.deployment.built_project import deploy_built
 from tests.deployment.planned_cluster import PlannedCluster
 
 HEADING = "shop: guarantees"
@@ -32,9 +29,7 @@ class Shop:
         session = Session(
             Connection(self.cluster), CallbackDisplay(lines.append), Cluster("live", self._directory, ClusterFile())
         )
-        role = fetch_role(session.connection, "shop")
-        change = deployment_of(session.connection, self.release, role, (), dry_run=dry_run)
-        self.versions = apply_changes(session, [change], ChangeOptions(dry_run=dry_run, no_follow=not follow))
+        self.versions = deploy_built(session, self.release, dry_run=dry_run, no_follow=not follow)
         return "\n".join(lines)
 
 

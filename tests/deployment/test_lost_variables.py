@@ -7,12 +7,18 @@ import msgspec
 import pytest
 
 from manor.compose import encryption
-from manor.deployment.assemble.compose_project import ComposeDeployment
-from manor.deployment.assemble.lost_variables import record_sources
-from manor.deployment.assemble.safeguard import Safeguard
+from manor.deployment.assemble.compilation import (
+    load_compose,
+)
+from manor.deployment.assemble.compose_project import (
+    ComposeProject,
+    prepare_build,
+    with_lost_variables,
+)
+from manor.deployment.assemble.provenance import record_origin
+from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_role
-from manor.deployment.question import OnHazard
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from tests.compose.unbuilt_release import release_with
 from tests.deployment.test_safeguard import Cluster
@@ -53,13 +59,11 @@ def prepare(tmp_path_factory, monkeypatch):
         with monkeypatch.context() as patch:
             for name, value in shell.items():
                 patch.setenv(name, value)
-            deployment = ComposeDeployment(DeployOptions(env_file=given))
-        deployment.prepare(cluster, fetch_role(cluster, "shop"), None if is_down else "v1", cluster)
-        release = deployment.review_variables(release_with(deployment.native.spec.document))
-        safeguard = Safeguard(cluster, directory, OnHazard.WARN, cluster)
-        safeguard.check_project(deployment.native, is_named=True)
-        safeguard.record_variables(record_sources(deployment.project))
-        return safeguard.check_releases([release])[0]
+            source = load_compose(DeployOptions(env_file=given))
+        version = None if is_down else "v1"
+        compiled = prepare_build(cluster, source, fetch_role(cluster, "shop"), version, Review(cluster.say))
+        release = with_lost_variables(release_with(compiled.native.spec.document), compiled.project, compiled.facts)
+        return record_origin(release, ComposeProject(source).provenance(cluster, compiled))
 
     return prepare
 

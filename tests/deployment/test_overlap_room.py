@@ -2,13 +2,12 @@
 
 import pytest
 
-from manor.cli.projects import deploy
 from manor.client.connection import Connection
 from manor.deployment.execute import upload
-from manor.deployment.options import DeployOptions
 from manor.deployment.session import CallbackDisplay, Session
 from manor.provision.clusters import Cluster, ClusterFile
 from tests.compose.unbuilt_release import unbuilt_release
+from tests.deployment.built_project import deploy_built
 from tests.deployment.planned_cluster import PlannedCluster
 
 ONE_PER_NODE = "placement: {max_replicas_per_node: 1}"
@@ -34,7 +33,7 @@ def test_an_update_needs_no_spare_room(tmp_path, monkeypatch, options, overlaps,
     for image in ("v1", "v2"):
         lines = []
         session = Session(Connection(cluster), CallbackDisplay(lines.append), Cluster("live", tmp_path, ClusterFile()))
-        deploy._roll_out(DeployOptions(no_follow=True), session, [unbuilt_release(tmp_path, text, image)])
+        deploy_built(session, unbuilt_release(tmp_path, text, image), no_follow=True)
         assert any(line.startswith(WARNING) for line in lines) == is_warned
     view = cluster.view()
     assert view.projects["shop"].update is None

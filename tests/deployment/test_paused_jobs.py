@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.deployment.plan.review import describe_manual_counts
+from manor.deployment.plan.review import check_manual_counts
 from manor.model.schedule_parts import Schedule
 from tests.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import after, changes, release
@@ -49,8 +49,8 @@ def test_a_pause_outlasts_a_release_and_its_runs_are_not_made_up_for(cluster):
     release(cluster.play, "v2")
     assert count_runs(cluster) == 0
     assert "1/1" in cluster.manor("ps web")
-    [warning] = describe_manual_counts(Schedule(cluster.play.schedule), "site", {"web"}, {"migrate"})
-    assert not list(describe_manual_counts(Schedule(cluster.play.schedule), "site", {"web"}, jobs=set()))
+    [warning] = map(str, check_manual_counts(Schedule(cluster.play.schedule), "site", {"web"}, {"migrate"}))
+    assert not list(check_manual_counts(Schedule(cluster.play.schedule), "site", {"web"}, jobs=set()))
     while cluster.play.now % 600_000 > 300_000:  # no regular run may come due during the command
         after(cluster.play, 1)
     cluster.follow(warning)

@@ -10,10 +10,11 @@ import pytest
 from manor import cli
 from manor.cli.projects import deploy, scale
 from manor.deployment import change
+from manor.deployment.assemble import native_project, provenance
 from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.safeguard import Safeguard
 from manor.deployment.execute import upload
 from manor.deployment.execute.scaling import send_counts
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.plan import planner
 from manor.deployment.plan.requests import describe_restore
 from manor.deployment.plan.steps import Order, Wanted
@@ -113,7 +114,7 @@ class Project:
 
     def prepare(self, command):
         """Bring about the state that a command's case needs, and return its words."""
-        assert command in CASES, f"`manor {command}` has to call `apply_changes`, and needs a case here"
+        assert command in CASES, f"`manor {command}` has to call `accept_changes`, and needs a case here"
         if CASES[command].after:
             self.manor(CASES[command].after)
         return f"{command} {CASES[command].arguments}"
@@ -237,7 +238,7 @@ def test_a_hazard_of_the_source_counts_only_if_the_release_changes(project, monk
     def release_with_findings(*arguments):
         return replace(release_of(*arguments), **findings)
 
-    monkeypatch.setattr(deploy, "release_of", release_with_findings)
+    monkeypatch.setattr(native_project, "release_of", release_with_findings)
     findings = {"hazards": ("DB is lost",)}
     assert "shop: DB is lost" in project.manor("deploy --no-build --strict", status=1)
     assert "shop: DB is lost" in project.manor("deploy --no-build")
@@ -283,7 +284,9 @@ def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch,
 @pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("n\n", 1)])
 def test_a_deployment_asks_once_about_all_hazards(project, monkeypatch, reply, status):
     project.build(volume="other")
-    monkeypatch.setattr(Safeguard, "_source_hazards", lambda *_, **__: iter(["this checkout is older"]))
+    monkeypatch.setattr(
+        provenance, "_check_checkout", lambda *_, **__: [Finding(Severity.HAZARD, "this checkout is older")]
+    )
     monkeypatch.delenv("CI")
     monkeypatch.setattr(os, "isatty", lambda _: True)
     monkeypatch.setattr(sys, "stdin", io.StringIO(reply))
@@ -297,8 +300,10 @@ def test_a_deployment_asks_once_about_all_hazards(project, monkeypatch, reply, s
 
 @pytest.mark.parametrize(("option", "builds"), [("--strict", 0), ("--yes", 1)])
 def test_a_script_learns_of_a_hazard_of_the_source_before_the_build(project, monkeypatch, option, builds):
-    monkeypatch.setattr(Safeguard, "_source_hazards", lambda *_, **__: iter(["this checkout is older"]))
-    monkeypatch.setattr(deploy, "build_roles", lambda *_: print("building"))
+    monkeypatch.setattr(
+        provenance, "_check_checkout", lambda *_, **__: [Finding(Severity.HAZARD, "this checkout is older")]
+    )
+    monkeypatch.setattr(native_project, "build_roles", lambda *_: print("building"))
     before, *after = project.manor(f"deploy {option}", 1 - builds).split("building")
     assert "warning: this checkout is older" in before
     assert len(after) == builds and "older" not in "".join(after)
@@ -370,17 +375,17 @@ def test_two_servers_on_one_directory_are_a_hazard(second, hazards):
     assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == hazards
 
 
-def skip_the_plan(context, planned, *_):
-    send_counts(context.agent, "shop", planned.wanted.counts)
+def skip_the_plan(session, changes, *_):
+    send_counts(session.connection.agent, "shop", changes[0].wanted.counts)
 
 
 @pytest.mark.parametrize(
     ("defect", "check", "command", "symptom"),
     [
-        ((scale, "change_services", skip_the_plan), check_plan, "stop", "a dry run has changed"),
+        ((scale, "accept_changes", skip_the_plan), check_plan, "stop", "a dry run has changed"),
         ((planner, "_update_order", lambda *_: Order.OVERLAP), check_plan, "restart", "another order"),
         ((planner, "find_hazards", lambda *_, **__: []), check_renamed_volume, "deploy", "exit status 0"),
-        ((change, "verify", lambda *_, **__: None), check_crash, "scale", "exit status 0"),
+        ((change, "verify_goals", lambda *_, **__: None), check_crash, "scale", "exit status 0"),
     ],
 )
 def test_a_planted_defect_is_found(project, monkeypatch, defect, check, command, symptom):

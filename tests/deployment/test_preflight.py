@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from manor.cli.projects import deploy
+from manor.deployment.assemble import compose_project, native_project
 from manor.deployment.release import DeployFailed
 from manor.http.client import NotAuthorised
 from manor.lithos.formats.default_sandbox import DefaultSandbox
@@ -43,8 +44,9 @@ def cluster(tmp_path, monkeypatch, capsys):
 
     cluster.error_of = error_of
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: SimpleNamespace(any_agent=lambda: cluster))
-    monkeypatch.setattr(deploy, "needs_node", lambda *_: False)
-    monkeypatch.setattr(deploy, "build_roles", build)
+    monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
+    monkeypatch.setattr(compose_project, "build_roles", build)
+    monkeypatch.setattr(native_project, "build_roles", build)
     return cluster
 
 

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from manor.compatibility.retired.deployment.rollout import describe_ports, site_urls
-from manor.deployment.assemble.route_check import check_routes
+from manor.deployment.assemble.route_check import check_release_routes
+from manor.deployment.findings import Review
 from manor.deployment.release import DeployFailed
 from manor.model.responses import CertificateInfo
 from tests.client.responses import decoding
@@ -28,6 +29,12 @@ def agent_with_ports(count):
     ports = {f"{port}/tcp": 61_001 + port for port in range(count)}
     schedule = {"network": {"services": {"blog/web": {"ports": ports}, "shop/web": {"ports": {"80/tcp": 65_535}}}}}
     return SimpleNamespace(get=decoding(lambda _: ({"data": schedule})))
+
+
+def check_routes(agent, releases, roles):
+    lines = []
+    Review(lines.append).report(check_release_routes(agent, releases, roles))
+    return lines
 
 
 def test_the_ports_of_other_projects_count_towards_the_limit_of_the_cluster():

@@ -8,15 +8,15 @@ from manor.cli.project import ProjectRole
 from manor.client.push import encode_release
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
-from manor.delivery.progress import LinesDisplay
+from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.sandbox_check import declare_role
+from manor.deployment.findings import Review
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
-from manor.model.responses import RoleInfo
 from manor.model.rules.releases import declared_role
 from manor.vagga.steps.image_config import GENERATED_MARK
+from tests.client.responses import decoding
 
 RUN = "executable: /bin/true\n"
 GENERATED = f"{GENERATED_MARK}\n{RUN}"
@@ -40,7 +40,9 @@ def assemble(directory, text=None, web=""):
 
 
 def declare(release, default=ENABLED, **present):
-    release = declare_role(SimpleNamespace(get=lambda *_: default), release, RoleInfo(**present), LinesDisplay())
+    responses = {"/v1/default-sandbox": default, "/v1/roles": {"shop": present}}
+    cluster = SimpleNamespace(get=decoding(lambda path: responses.get(path, {})))
+    (release,) = admit_releases(cluster, [release], Review(print))
     return release.metadata.get("role")
 
 

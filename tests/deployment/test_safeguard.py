@@ -14,8 +14,14 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.delivery.origin import origin_of
 from manor.deployment.assemble.checkout import read_origin, without_credentials
-from manor.deployment.assemble.safeguard import Safeguard
-from manor.deployment.question import OnHazard, choose_reaction
+from manor.deployment.assemble.compilation import (
+    Compilation,
+)
+from manor.deployment.assemble.compose_project import ComposeProject
+from manor.deployment.assemble.preflight import check_known_options
+from manor.deployment.assemble.provenance import check_provenance, record_origin
+from manor.deployment.findings import Review
+from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.model.responses import Status
 from tests.client.responses import decoding_method
@@ -63,19 +69,24 @@ class Cluster:
     def say(self, text):
         self.said.append(text)
 
-    def check(self, directory, *, volume="data", name="shop", is_named=False, reaction=OnHazard.WARN):
+    def check(self, directory, *, volume="data", name="shop", is_named=False, env_files=(), **reaction):
         text = f"services: {{db: {{image: db, volumes: ['{volume}:/data']}}}}\nvolumes: {{data: }}"
         (directory / "compose.yaml").write_text(text)
         project = load_project(directory, {}, Selection(name=name), Diagnostics())
-        self.said, self.safeguard = [], Safeguard(self, directory, reaction, self)
+        self.said = []
         native = compile_release(project, Target(), Diagnostics())
-        self.safeguard.check_project(native, is_named=is_named, compose_file="compose.yaml")
+        options = DeployOptions(project_name=name if is_named else None, env_file=env_files)
+        compiled = Compilation(options, project, Diagnostics(), directory, None, native)
+        self.provenance = ComposeProject(compiled).provenance(self, compiled)
+        review = Review(self.say, **reaction)
+        review.report(check_provenance(self, self.provenance, strict=review.strict))
+        review.confirm()
         return "\n".join(self.said)
 
     def check_built(self, *volumes):
         metadata = {"daemons": {"db": {"named_volumes": list(volumes)}}}
         self.said = []
-        (release,) = self.safeguard.check_releases([release_with(metadata)])
+        release = record_origin(release_with(metadata), self.provenance)
         return "\n".join(self.said), release.metadata
 
 
@@ -198,22 +209,22 @@ def test_a_renamed_project_whose_only_volume_is_a_written_directory(acme):
 def test_only_a_yes_continues(acme, monkeypatch):
     cluster = Cluster(acme)
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n\nno\n"))
-    assert cluster.check(acme, name="store", reaction=OnHazard.ASK).endswith("Deploy anyway? [y/N]")
-    for reaction in (OnHazard.ASK, OnHazard.ASK, OnHazard.ASK, OnHazard.REFUSE):  # the third meets the end of input
+    assert cluster.check(acme, name="store", asks=True).endswith("Deploy anyway? [y/N]")
+    for reaction in ("asks", "asks", "asks", "strict"):  # the third meets the end of input
         with pytest.raises(DeployFailed, match="nothing was deployed"):
-            cluster.check(acme, name="store", reaction=reaction)
-    assert cluster.check(acme, reaction=OnHazard.REFUSE) == ""
+            cluster.check(acme, name="store", **{reaction: True})
+    assert cluster.check(acme, strict=True) == ""
 
 
 @pytest.mark.parametrize(
-    ("is_terminal", "ci", "reaction"),
-    [(True, "", OnHazard.ASK), (True, "true", OnHazard.WARN), (False, "", OnHazard.WARN)],
+    ("is_terminal", "ci", "asks"),
+    [(True, "", True), (True, "true", False), (False, "", False)],
 )
-def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, reaction):
+def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, asks):
     monkeypatch.setattr(os, "isatty", lambda _descriptor: is_terminal)
     monkeypatch.setenv("CI", ci)
-    assert choose_reaction(strict=False, may_ask=True) is reaction
-    assert choose_reaction(strict=True, may_ask=True) is OnHazard.REFUSE
+    assert Review.of(DeployOptions(), print).asks is asks
+    assert Review.of(DeployOptions(strict=True), print) == Review(print, strict=True, is_deployment=False)
 
 
 @pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
@@ -225,7 +236,7 @@ def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
     def check(backup):
         metadata = {"daemons": {}, "role": {"backups": {"data": {"command": ["dump"], **backup}}}}
         release = release_with(metadata)
-        Safeguard(cluster, acme, OnHazard.WARN, cluster).check_releases([release])
+        Review(print).report(check_known_options(cluster, release.spec.role))
 
     check({"schedule": "every 1h"})
     with pytest.raises(DeployFailed, match=r"manor on node1 is too old for a backup.*; run `manor setup`"):
@@ -234,13 +245,12 @@ def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
 
 def test_another_env_file_than_the_running_release_had_is_questioned(acme, monkeypatch):
     cluster = Cluster(acme)
-    cluster.safeguard = Safeguard(cluster, acme, OnHazard.WARN, cluster, [acme / "staging.env"])
-    cluster.safeguard.check_roles(["shop"])
+    cluster.check(acme, env_files=[acme / "staging.env"])
     assert not cluster.said  # the running release recorded none
     cluster.responses["/v1/releases/shop"]["v1"] = origin_of(cluster.check_built("data")[1])
-    cluster.safeguard.check_roles(["shop"])
+    cluster.check(acme, env_files=[acme / "staging.env"])
     assert not cluster.said
-    assert "of staging.env, and would get those of .env" in cluster.check(acme, reaction=OnHazard.REFUSE)
+    assert "of staging.env, and would get those of .env" in cluster.check(acme, strict=True)
     monkeypatch.setattr(sys, "stdin", io.StringIO("n"))
     with pytest.raises(DeployFailed, match="nothing was deployed"):
-        cluster.check(acme, reaction=OnHazard.ASK)
+        cluster.check(acme, asks=True)

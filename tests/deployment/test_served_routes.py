@@ -6,13 +6,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.cli.projects import deploy, down, restart
+from manor.cli.projects import down, restart
 from manor.client.connection import Connection
 from manor.client.failed_requests import warning_of_failed_requests
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.execute import executor, follow, ingress_changes, served_routes
-from manor.deployment.execute.verifier import verify
-from manor.deployment.options import DeployOptions
+from manor.deployment.execute.verifier import verify_goals
 from manor.deployment.plan import requests
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import DeployFailed
@@ -24,6 +23,7 @@ from manor.model.responses import Leader, Status
 from tests.client.clock import virtual_clock
 from tests.client.responses import decoding
 from tests.compose.unbuilt_release import release_with
+from tests.deployment.built_project import deploy_built
 
 __all__ = ["virtual_clock"]
 pytestmark = pytest.mark.usefixtures("virtual_clock")
@@ -138,16 +138,13 @@ def port_taken():
 
 
 def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
-    monkeypatch.setattr(deploy, "declare_role", lambda _, release, *__: release)
-    monkeypatch.setattr(deploy, "check_routes", lambda *_: [])
+    monkeypatch.setattr("manor.deployment.deploy.admit_releases", lambda _, built, __: built)
     monkeypatch.setattr(requests, "differs", lambda *_: False)
     metadata = {"role": {"daemons": {"web": {"publish": ["8000:80"]}}}}
     release = release_with(metadata)
 
     def repeat(*, dry_run):
-        return deploy._roll_out(
-            DeployOptions(dry_run=dry_run), Session(Connection(port_taken), LinesDisplay()), [release]
-        )
+        return deploy_built(Session(Connection(port_taken), LinesDisplay()), release, dry_run=dry_run)
 
     assert repeat(dry_run=True) == {}
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
@@ -162,7 +159,7 @@ def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
     monkeypatch.setattr(follow, "follow_releases", lambda *_: None)
     with pytest.raises(DeployFailed, match="no node serves port 8000"):
-        verify(
+        verify_goals(
             Session(Connection(port_taken), LinesDisplay(), object()),
             [Goal(project="shop", version="v1", is_rollback=True)],
         )
@@ -202,7 +199,7 @@ def test_the_removal_of_the_last_route_is_awaited():
     def get(path):
         return {"data": {}} if path == "/v1/schedule" else left.pop(0)
 
-    verify(
+    verify_goals(
         Session(Connection(SimpleNamespace(get=get)), LinesDisplay()),
         [Goal(project="shop", routes=(), had_routes=True)],
     )

@@ -88,10 +88,10 @@ def test_every_change_names_a_node_that_is_silent_at_its_end(shop, command, monk
     words = shop.prepare(command)
 
     def verify_and_lose_the_node(*arguments, **options):
-        verifier.verify(*arguments, **options)
+        verifier.verify_goals(*arguments, **options)
         after_the_action(shop.cluster, lambda node: replace(node, state="suspect"))
 
-    monkeypatch.setattr(change, "verify", verify_and_lose_the_node)
+    monkeypatch.setattr(change, "verify_goals", verify_and_lose_the_node)
     assert WARNING in shop.manor(words)
 
 

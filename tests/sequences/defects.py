@@ -57,7 +57,7 @@ def move_brings_back_a_deleted_file(patch):
 
 def start_neither_executes_nor_verifies(patch):
     patch(executor, "send_counts", lambda *arguments: None)
-    patch(change, "verify", lambda *arguments, **options: None)
+    patch(change, "verify_goals", lambda *arguments, **options: None)
 
 
 def revoke_keeps_the_token(patch):

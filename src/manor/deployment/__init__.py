@@ -1,4 +1,4 @@
-"""Change a project on a cluster. Start with `change.py`.
+"""Change a project on a cluster. Start with `deploy.py`; `change.py` has the steps that other commands take too.
 
 assemble/   from source to a frozen release
 plan/       from a request to steps, hazards and one question

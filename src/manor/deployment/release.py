@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
 
 import msgspec
 
@@ -17,8 +17,10 @@ from manor.deployment.file_times import image_times
 from manor.deployment.manifest import ProjectRole
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.container_file import read_container
-from manor.lithos.validation.results import Finding
 from manor.model.release import ReleaseSpec, ServiceRecord
+
+if TYPE_CHECKING:
+    from manor.compose.parser.model import Project
 
 
 class DeployFailed(ManorError):
@@ -34,6 +36,12 @@ class BuiltService(NamedTuple):
     config: ContainerConfig
 
 
+class RemoteImages(Protocol):
+    """Images that are not on this computer; see `assemble/node_build.py`."""
+
+    def deliver(self, release: BuiltRelease) -> None: ...
+
+
 @dataclass(frozen=True, slots=True)
 class BuiltRelease:
     """One role's next version. `spec` becomes `runtime/ROLE/VERSION.yaml`."""
@@ -46,11 +54,12 @@ class BuiltRelease:
     version: str = ""  # chosen when it is delivered
     begun: float = field(default_factory=time.monotonic)
     other_images: Mapping[str, Path] = field(default_factory=dict)  # by name
-    explain: Callable[[str, Finding], str] | None = None  # words a process's finding, if its config is generated
+    compose: Project | None = None  # what it was compiled from, if anything
     mounted: Mapping[str, dict[str, Path]] = field(default_factory=dict)  # see `file_times.py`; by image name
-    deliver_images: Callable[[BuiltRelease], None] | None = None  # set if they were built on a node
+    node_build: RemoteImages | None = None  # set if the images were built on a node
     hazards: tuple[str, ...] = ()  # of replacing the running release, which only its source shows
     has_new_needs: bool = False  # its origin has to be stored, even if its content runs already
+    orphans: Sequence[str] = ()  # services that it keeps, although the Compose file no longer has them
     _sources: dict[Path, Source] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)
 

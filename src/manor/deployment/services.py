@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from manor.client.snapshot import ClusterView as ClusterView
 from manor.client.snapshot import schedule_of as schedule_of
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, NotFound
+from manor.model.schedule_parts import Schedule
 from manor.model.views.services import NotDeployed as NotDeployed
 from manor.model.views.services import ServiceStatus as ServiceStatus
 from manor.model.views.services import manual_counts as manual_counts
@@ -31,3 +32,23 @@ def long_running(view: ClusterView, project: str, names: list[str]) -> list[Serv
                 remedy += f", and `manor stop {project}/{service.service}` pauses its schedule"
             raise ManorError(f"`{service.service}` is a job and has no instances; {remedy}")
     return [service for service in services if service.state != "job"]
+
+
+def choose_instances(
+    schedule: Schedule, role: str, daemon: str, nodes: Collection[str], index: int | None
+) -> tuple[str, list[str]]:
+    """Pick one of `nodes`, preferably with a ready instance. Returns it and the service's instance names there."""
+    sandbox = schedule.sandbox_of(role)
+    placed: dict[str, list[str]] = {}
+    for placement in schedule.placements:
+        if (placement.role, placement.daemon) == (role, daemon):
+            for number in range(placement.count):
+                if index in (None, number):
+                    placed.setdefault(placement.host, []).append(f"{sandbox}/{placement.process}.{number}")
+    if not placed:
+        raise NotFound(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
+    ready = schedule.ready_hosts(role, daemon)
+    chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
+    if chosen is None:
+        raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")
+    return chosen, placed[chosen]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from manor.cli.runner import Context, Parser
 from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.change import apply_changes
+from manor.deployment.change import (
+    accept_changes,
+    carry_out,
+)
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.session import Session
@@ -28,7 +29,15 @@ def add_allow_empty(parser: Parser) -> None:
     parser.add_argument("--allow-empty", metavar="SERVICE", action="append", default=[], help=text)
 
 
-def change_services(context: Context, change: Change, first: Callable[[], None] = lambda: None) -> None:
-    """Apply a change that keeps the release. `first` runs once its plan is accepted."""
-    session = Session(Connection(context.agent), LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)
-    apply_changes(session, [change], ChangeOptions.of(context.options), on_accepted=lambda _: first())
+def open_session(context: Context) -> Session:
+    """Return the session of a command that keeps the release. Only its results go to standard output."""
+    return Session(Connection(context.agent), LinesDisplay(), to_stderr=context.warn, is_running=context.is_running)
+
+
+def apply_change(context: Context, change: Change) -> None:
+    """Plan, confirm, execute and verify a change that keeps the release."""
+    session = open_session(context)
+    options = ChangeOptions.of(context.options)
+    plans = accept_changes(session, [change], options)
+    if not options.dry_run:
+        carry_out(session, [change], plans, options)

@@ -1,61 +1,43 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
-The steps: check, build and assemble, with `deployment/assemble/`. `deployment/change.py` does the rest.
+This module selects the project and the cluster. `deployment/deploy.py` has the steps.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
-from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from msgspec import structs
 
-from manor.cli.clusters import DEFAULT, Cluster
+from manor.cli.clusters import DEFAULT
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
-from manor.cli.projects.password_check import check_passwords
-from manor.cli.projects.rollback import roll_back_projects
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
 from manor.compose.parser.loader import NoComposeFile
-from manor.compose.parser.model import Project
-from manor.compose.parser.resolve import shown_path
-from manor.config.errors import ManorError, visible
-from manor.delivery.names import check_role_version
+from manor.config.errors import ManorError
 from manor.delivery.progress import Display, QuietDisplay
-from manor.deployment.assemble.build_images import build_roles, needs_node
-from manor.deployment.assemble.compose_project import ComposeDeployment
-from manor.deployment.assemble.directory_lock import lock_generated_files
-from manor.deployment.assemble.executables import require_executables
-from manor.deployment.assemble.finish import finish_native
-from manor.deployment.assemble.from_images import release_of
-from manor.deployment.assemble.lost_variables import record_sources
-from manor.deployment.assemble.overlap_room import fit_updates
-from manor.deployment.assemble.preflight import check_native_roles, check_project, require_right_to_deploy
-from manor.deployment.assemble.route_check import check_routes
-from manor.deployment.assemble.safeguard import Safeguard
-from manor.deployment.assemble.sandbox_check import declare_role
-from manor.deployment.assemble.shared_secrets import find_shared_secrets
-from manor.deployment.change import apply_changes, preload_steps
-from manor.deployment.manifest import ProjectRole
+from manor.deployment import deploy as pipeline
+from manor.deployment.assemble.compilation import (
+    ComposeSource,
+    compile_source,
+    load_compose,
+    recall_facts,
+    show_source,
+)
+from manor.deployment.assemble.compose_project import (
+    ComposeProject,
+)
+from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
-from manor.deployment.plan.requests import deployment_of
-from manor.deployment.plan.review import describe_manual_counts
-from manor.deployment.plan.steps import Plan
-from manor.deployment.queries import fetch_role, fetch_roles
-from manor.deployment.question import OnHazard, choose_reaction
-from manor.deployment.release import BuiltRelease, DeployFailed
-from manor.deployment.services import schedule_of
 from manor.deployment.session import Session
-from manor.http.client import Client
-from manor.model.responses import RoleInfo
-from manor.vagga.builder_choice import BuilderKind, add_builder_option
+from manor.vagga.builder_choice import add_builder_option
+from manor.volume_operations.project_data import ProjectData
 
 
 def _arguments(parser: Parser) -> None:
@@ -97,212 +79,65 @@ def _run(context: Context) -> int:
 
 
 def deploy(options: DeployOptions, display: Display) -> int:
-    options = DeployOptions.of(options)  # released callers pass parsed arguments
+    """Load the project of the working directory, and deploy it, show it or roll it back."""
     manifest = find_project(Path.cwd())
+    cluster_name = options.cluster or (manifest[1].cluster if manifest else None)
     if manifest is None or not manifest[1].roles or options.file:
-        with ExitStack() as lock:
-            deploy_project(options, options.cluster or (manifest[1].cluster if manifest else None), display, lock)
+        run_compose(ComposeProject(select_compose(options)), cluster_name, display)
         return 0
+    from manor.deployment.assemble.native_project import NativeRoles
+
     directory, project = manifest
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
-    cluster = choose_cluster(options.cluster or project.cluster)
-    roles = wanted_roles(project, list(options.roles))
-    agent = cluster.any_agent()
-    session = Session(Connection(agent), display, cluster)
-    if options.rollback:
-        roll_back_projects(session, list(roles), options)
-        return 0
-    reads = session.connection
-    if not options.dry_run:
-        for name in roles:
-            require_right_to_deploy(reads, name)
-    _check_options(options, cluster, agent, list(roles), display)
-    _refuse_unplaceable(options, check_native_roles(reads, directory, roles), display)
-    safeguard = _safeguard(options, reads, directory, display)
-    safeguard.check_roles(roles)
-    build_roles(options, directory, roles, display, None, preload_steps)
-    releases = [finish_native(release_of(directory, name, role)) for name, role in roles.items()]
-    _roll_out(options, session, safeguard.check_releases(releases), safeguard.unconfirmed)
+    roles = NativeRoles(options, directory, wanted_roles(project, list(options.roles)))
+    _change(_connect(cluster_name, display), roles, options)
     return 0
 
 
-def _check_options(options: DeployOptions, cluster: Cluster, agent: Client, roles: list[str], display: Display) -> None:
-    for name in roles:
-        check_role_version(name, options.version or "v1")
-    if options.backup and not options.dry_run:
-        from manor.cli.data.backup_first import require_backups
-        from manor.volume_operations.access import VolumeAccess
-
-        require_backups(VolumeAccess(cluster, agent, display.say), roles)
-
-
-def _refuse_unplaceable(options: DeployOptions, lines: list[str], display: Display) -> None:
-    """Raise DeployFailed for services that cannot be placed.
-
-    It only warns in a dry run, or with `--no-follow`, whose user may be about to add a node.
-    """
-    if lines and not (options.no_follow or options.dry_run):
-        raise DeployFailed("\n".join(lines) + " (--no-follow deploys it anyway)")
-    for line in lines:
-        display.say(f"warning: {line}")
-
-
-def _safeguard(options: DeployOptions, reads: Connection, directory: Path, display: Display) -> Safeguard:
-    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
-    if reaction is OnHazard.ASK:
-        reaction = OnHazard.ASK_LATER
-    return Safeguard(reads, directory, reaction, display, options.env_file or ())
-
-
-def _review_env_files(
-    options: DeployOptions, project: Project, deployed: Sequence[str], safeguard: Safeguard, display: Display
-) -> None:
-    """Name the env files, and warn of another environment's secrets. Raises DeployFailed to stop the deployment."""
-    files = list(dict.fromkeys(shown_path(file) for file in project.env_files))
-    if files:
-        display.say(visible(f"{project.name}: variables are read from {', '.join(files)}"))
-    shared = find_shared_secrets(project, options, deployed)
-    if shared is None:
-        return
-    if shared.is_hazard:
-        safeguard.confirm([shared.message])
-    else:
-        display.say(f"warning: {shared.message}")
-
-
-def deploy_project(
-    options: DeployOptions,
-    cluster_name: str | None,
-    display: Display,
-    lock: ExitStack,
-    adjust: Callable[[BuiltRelease], BuiltRelease] = lambda release: release,
-) -> str | None:
-    """Build and deploy a Compose project, and return the version of its new release, if there is one.
-
-    `adjust` returns the release to deploy instead of the built one.
-    """
+def select_compose(options: DeployOptions) -> ComposeSource:
+    """Load the Compose project that the options name. Raises NoProject."""
+    # Docker's `--pull POLICY` is parsed as a flag and a role.
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         pull = options.roles[0] == "always"
         options = structs.replace(options, roles=options.roles[1:], pull=pull, keep_tags=not pull)
     try:
-        compose = ComposeDeployment(options)
+        source = load_compose(options)
     except NoComposeFile:
-        raise NoProject(
-            f"compose.yaml or {FILE} not found in this directory or its parents; run `manor init`"
-        ) from None
-    if set(options.roles) - {compose.name}:
+        problem = f"compose.yaml or {FILE} not found in this directory or its parents"
+        raise NoProject(f"{problem}; run `manor init`") from None
+    if set(options.roles) - {source.name}:
         raise NoProject("a Compose project is deployed as a whole, and only changed services restart; name none")
-    if options.show:
-        shown = compose.show(options.show, cluster_name or DEFAULT)
+    return source
+
+
+def run_compose(project: ComposeProject, cluster_name: str | None, display: Display) -> dict[str, str]:
+    """Run the command on a Compose project, and return the new versions by role."""
+    source = project.source
+    if source.options.show:
+        shown = show_source(source, source.options.show, cluster_name or DEFAULT, Review(display.say))
         sys.stdout.buffer.write(f"{shown}\n".encode(errors="surrogateescape"))  # UTF-8 files, whatever the locale
-        return None
+        return {}
     try:
-        cluster = choose_cluster(cluster_name)
-        agent = cluster.any_agent()
+        session = _connect(cluster_name, display)
     except ManorError:
-        compose.compile()  # errors in the file come first
+        compile_source(source, recall_facts(source), Review(display.say))  # errors in the file come first
         raise
-    session = Session(Connection(agent), display, cluster)
+    return _change(session, project, source.options)
+
+
+def _connect(cluster_name: str | None, display: Display) -> Session:
+    cluster = choose_cluster(cluster_name)
+    return Session(Connection(cluster.any_agent()), display, cluster)
+
+
+def _change(session: Session, project: pipeline.Deployable[Any], options: DeployOptions) -> dict[str, str]:
     if options.rollback:
-        roll_back_projects(session, [compose.name], options)
-        return None
-    lock.enter_context(lock_generated_files(compose.root, display))
-    reads = session.connection
-    deployed_role = fetch_role(reads, compose.name)
-    role = compose.prepare(reads, deployed_role, deployed_role.destination, display)
-    assert compose.native is not None
-    _check_options(options, cluster, agent, [compose.name], display)
-    _refuse_unplaceable(options, check_project(reads, compose.project, compose.native), display)
-    deployed = [name for name, listed in fetch_roles(reads).items() if listed.destination]
-    safeguard = _safeguard(options, reads, compose.project.directory, display)
-    _review_env_files(options, compose.project, deployed, safeguard, display)
-    compose_file = visible(Path(compose.project.file).name)
-    safeguard.check_project(compose.native, is_named=bool(options.project_name), compose_file=compose_file)
-    safeguard.record_variables(record_sources(compose.project))
-    with ExitStack() as node_build:
-        release = _build_project(options, session, compose, role, node_build)
-        release = adjust(release)
-        if release.deliver_images is None:
-            require_executables(compose.project, release)
-        releases = safeguard.check_releases([release])
-        versions = _roll_out(options, session, releases, safeguard.unconfirmed, compose.kept_orphans, lock.close)
-    return versions.get(compose.name)
+        from manor.cli.projects.rollback import roll_back_projects
 
-
-def _build_project(
-    options: DeployOptions, session: Session, compose: ComposeDeployment, role: ProjectRole, node_build: ExitStack
-) -> BuiltRelease:
-    """Build a Compose project here or on a node, which keeps the images until `node_build` is closed."""
-    assert compose.native is not None
-    display = session.display
-    if options.no_build and (options.builder == BuilderKind.NODE or sys.platform != "linux"):
-        raise DeployFailed("--no-build needs images on this computer; leave it out: a node builds only what changed")
-    if not options.no_build and needs_node(compose.native.containers, options.builder):
-        from manor.deployment.assemble.node_build import open_node_build
-
-        on_node = node_build.enter_context(open_node_build(session.connection.agent, compose, display))
-        release = compose.build_release(lambda: on_node.build(role, refresh=options.pull), display, on_node.read_files)
-        return replace(release, deliver_images=on_node.deliver)
-
-    def build_here() -> ProjectRole:
-        build_roles(options, compose.root, {compose.name: role}, display, compose.vagga_file, preload_steps)
-        return role
-
-    try:
-        return compose.build_release(build_here, display)
-    except DeployFailed:
-        from manor.deployment.assemble.unknown_accounts import require_accounts
-
-        require_accounts(compose.project, compose.native, compose.vagga_file)
-        raise
-
-
-def _fit_to_cluster(reads: Connection, release: BuiltRelease, display: Display) -> BuiltRelease:
-    """Take the last steps of assembling a release, which depend on the cluster as it is after the build."""
-    role = fetch_role(reads, release.name)
-    release = declare_role(reads, release, role, display)
-    return fit_updates(reads, release, role, display.say)
-
-
-def _roll_out(
-    options: DeployOptions,
-    session: Session,
-    built: Sequence[BuiltRelease],
-    unconfirmed: Sequence[str] = (),
-    orphans: Sequence[str] = (),
-    unlock: Callable[[], None] = lambda: None,
-) -> dict[str, str]:
-    """Check built releases against the cluster, and deploy them. `unlock` frees their directory.
-
-    Return the new versions by role.
-    """
-    reads = session.connection
-    releases = [_fit_to_cluster(reads, release, session.display) for release in built]
-    roles = fetch_roles(reads)
-    check_routes(reads, releases, roles)
-    for release in releases:
-        if release.name in roles:
-            schedule = schedule_of(reads.get("/v1/schedule"))
-            spec = release.spec
-            for warning in describe_manual_counts(schedule, release.name, set(spec.daemons), set(spec.commands)):
-                session.display.say(warning)
-
-    def back_up(plans: Sequence[Plan]) -> None:
-        changing = [plan.project for plan in plans if not plan.is_empty]
-        if options.backup and changing:
-            from manor.cli.data.backup_first import back_up_roles
-            from manor.volume_operations.access import VolumeAccess
-
-            assert session.cluster is not None
-            back_up_roles(VolumeAccess(session.cluster, session.connection.agent, session.display.say), changing)
-
-    changes = [
-        deployment_of(reads, release, roles.get(release.name, RoleInfo()), orphans, dry_run=options.dry_run)
-        for release in releases
-    ]
-    unconfirmed = [*unconfirmed, *check_passwords(session, changes, options)]
-    return apply_changes(session, changes, options, unconfirmed=unconfirmed, on_accepted=back_up, on_delivered=unlock)
+        roll_back_projects(session, project.names, options)
+        return {}
+    return pipeline.deploy(session, project, ProjectData(session, options), options)
 
 
 main = Command(

@@ -5,20 +5,22 @@ from __future__ import annotations
 import contextlib
 import sys
 
-from manor.cli.projects import deploy
 from manor.cli.runner import Context
+from manor.client.connection import Connection
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
+from manor.deployment.assemble.compilation import (
+    load_compose,
+)
+from manor.deployment.deploy import deploy
 from manor.deployment.options import DeployOptions
-from manor.deployment.release import BuiltRelease
 from manor.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
-from manor.deployment.runs.setup_release import restrict_release, started_services, wait_for_jobs
+from manor.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
+from manor.deployment.runs.setup_release import started_services, wait_for_jobs
 from manor.deployment.services import ClusterView, manual_counts
-
-
-class _DeployedMeanwhile(Exception):
-    """Someone deployed the project while this command built it, or waited for its turn."""
+from manor.deployment.session import Session
+from manor.volume_operations.project_data import ProjectData
 
 
 def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:
@@ -55,16 +57,11 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
         remove_orphans=True,
     )
 
-    def restrict(release: BuiltRelease) -> BuiltRelease:
-        latest = ClusterView.fetch(context.agent)
-        if local.name in latest.projects and not latest.is_setup_only(local.name):
-            raise _DeployedMeanwhile
-        return release.with_spec(restrict_release(release.spec, started))
-
-    with contextlib.redirect_stdout(sys.stderr), contextlib.ExitStack() as lock:  # standard output is the container's
-        display = QuietDisplay(LinesDisplay())
+    with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
+        session = Session(Connection(context.agent), QuietDisplay(LinesDisplay()), context.cluster)
+        project = SetupProject(load_compose(options), started)
         try:
-            version = deploy.deploy_project(options, context.options.cluster, display, lock, restrict)
-        except _DeployedMeanwhile:
+            versions = deploy(session, project, ProjectData(session, options), options)
+        except DeployedMeanwhile:
             return
-    wait_for_jobs(context.agent, local.name, version, context.warn)
+    wait_for_jobs(context.agent, local.name, versions.get(local.name), context.warn)

@@ -5,16 +5,27 @@ from __future__ import annotations
 import argparse
 from collections.abc import Mapping, Sequence
 
-from manor.cli.projects.changes import add_dry_run, change_services
+from manor.cli.projects.changes import add_dry_run, open_session
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root, run_on_nodes
 from manor.cli.services.run_containers import select_runs, stop_runs, warn_of_other_runs
 from manor.client import changes
+from manor.client.conditions.services import ServicesSettled
+from manor.client.snapshot import ClusterSnapshot
+from manor.client.wait import Outcome
 from manor.config.errors import ManorError
+from manor.deployment.change import (
+    accept_changes,
+    execute_plans,
+    verify_plans,
+    warning_of_disruptions,
+)
 from manor.deployment.execute.scaling import send_counts
+from manor.deployment.execute.verifier import wait_for_services
+from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ClusterView, long_running
+from manor.deployment.services import ClusterView, ServiceStatus, long_running
 from manor.deployment.state import read_state
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.views.runs import RunInfo
@@ -68,20 +79,35 @@ def _run(context: Context) -> None:
 
 
 def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str], runs: Sequence[RunInfo]) -> None:
-    """Kill the services, which then stay stopped, as in Docker. A node restarts one until it has the new count."""
+    """Kill the services, which then stay stopped, as in Docker."""
     counts = dict.fromkeys(names, 0)
-
-    def kill(latest: ClusterView, service: str) -> None:
-        _send(context, LinuxSignal.SIGKILL, _killable(latest, project, service))
-
-    def check_and_kill_runs() -> None:
-        require_root(context, {run.node for run in runs}.union(*(_killable(view, project, name) for name in names)))
-        if runs:
-            send_counts(context.agent, project, counts)  # the leader may still refuse them
-            stop_runs(context, project, runs, LinuxSignal.SIGKILL)
-
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
-    change_services(context, Change(read_state(view, project), wanted, kill=kill), check_and_kill_runs)
+    change = Change(read_state(view, project), wanted, kill=True)
+    session = open_session(context)
+    options = ChangeOptions.of(context.options)
+    plans = accept_changes(session, [change], options)
+    if options.dry_run:
+        return
+    require_root(context, {run.node for run in runs}.union(*(_killable(view, project, name) for name in names)))
+    if runs:
+        send_counts(context.agent, project, counts)  # the leader may still refuse them
+        stop_runs(context, project, runs, LinuxSignal.SIGKILL)
+    with warning_of_disruptions(session, plans):
+        execute_plans(session, plans, options)
+        wait_for_services(session, plans[0].goal, _ServicesKilled(project, counts, context=context))
+        verify_plans(session, [change], plans, options)
+
+
+class _ServicesKilled(ServicesSettled, kw_only=True):
+    """Kills the instances of each snapshot, because a node restarts them until it has the new count."""
+
+    context: Context
+
+    def __call__(self, snapshot: ClusterSnapshot) -> Outcome[list[ServiceStatus]]:
+        if self.project in snapshot.view.projects:
+            for service in self.counts:
+                _send(self.context, LinuxSignal.SIGKILL, _killable(snapshot.view, self.project, service))
+        return super().__call__(snapshot)
 
 
 def _killable(view: ClusterView, project: str, service: str) -> dict[str, list[str]]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from manor.cli.projects.changes import add_dry_run, change_services
+from manor.cli.projects.changes import add_dry_run, apply_change
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.config.errors import ManorError
@@ -33,7 +33,7 @@ def _run(context: Context) -> None:
         names = running
     for name in names:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not restarted")
-    change_services(context, Change(read_state(view, project), Wanted(restarted=tuple(names))))
+    apply_change(context, Change(read_state(view, project), Wanted(restarted=tuple(names))))
 
 
 def _can_restart(service: ServiceStatus) -> bool:

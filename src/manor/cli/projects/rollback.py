@@ -5,17 +5,20 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
-from manor.cli.projects.password_check import check_passwords
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.change import apply_changes
+from manor.deployment.change import (
+    accept_changes,
+    carry_out,
+)
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import rollback_of
 from manor.deployment.plan.rollback_target import failed_rollback_target
 from manor.deployment.plan.unconfirmed_rollback import UnconfirmedRollback
 from manor.deployment.queries import fetch_role
 from manor.deployment.session import Session
+from manor.volume_operations.password_check import check_logins
 
 
 def _arguments(parser: Parser) -> None:
@@ -45,13 +48,14 @@ def roll_back_projects(session: Session, projects: Sequence[str], options: Chang
     for project in projects:
         version = options.version or _unfinished_target(session, project, notes[project])
         changes.append(rollback_of(session.connection, project, version, dry_run=options.dry_run))
-
-    def record(_plans: object) -> None:
-        for change in changes if options.version is None else ():
+    plans = accept_changes(session, changes, options, check_logins(session, changes, options))
+    if options.dry_run:
+        return
+    if options.version is None:
+        for change in changes:
             notes[change.state.name].record(change.role, change.wanted.rollback_to)
-
-    apply_changes(session, changes, options, unconfirmed=check_passwords(session, changes, options), on_accepted=record)
-    for note in () if options.dry_run else notes.values():
+    carry_out(session, changes, plans, options)
+    for note in notes.values():
         note.clear()
 
 

@@ -206,8 +206,8 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
 
 def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
     from manor.delivery.progress import LinesDisplay, QuietDisplay
-    from manor.deployment.assemble.compose_project import ComposeDeployment
-    from manor.deployment.runs.undeployed_service import deliver_service
+    from manor.deployment.assemble.compilation import load_compose
+    from manor.deployment.runs.undeployed_service import deliver_undeployed
 
     selection = context.project
     local = selection.compose if selection.compose_name == project else None
@@ -222,7 +222,7 @@ def _deliver_undeployed(context: Context, view: ClusterView, project: str, servi
     )
     with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
         display = QuietDisplay(LinesDisplay())
-        return deliver_service(context.cluster, context.agent, ComposeDeployment(options), service, display)
+        return deliver_undeployed(context.cluster, context.agent, load_compose(options), service, display)
 
 
 run = Command(

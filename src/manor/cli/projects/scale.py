@@ -5,14 +5,19 @@ from __future__ import annotations
 import argparse
 import re
 
-from manor.cli.projects.changes import add_dry_run, add_hazard_options, change_services
+from manor.cli.projects.changes import add_dry_run, add_hazard_options, apply_change, open_session
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root
 from manor.cli.services.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
 from manor.client import changes
 from manor.config.errors import ManorError
+from manor.deployment.change import (
+    accept_changes,
+    carry_out,
+)
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.node_features import require_feature
+from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.services import ClusterView, long_running, role_state
@@ -46,7 +51,7 @@ def _scale(context: Context) -> None:
     view = context.connection.view(needs_leader=True)
     long_running(view, project, names)
     counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
-    change_services(context, Change(read_state(view, project), Wanted(counts=counts)))
+    apply_change(context, Change(read_state(view, project), Wanted(counts=counts)))
 
 
 def _stop(context: Context) -> None:
@@ -69,16 +74,19 @@ def _stop(context: Context) -> None:
             jobs = []
     counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
+    change = Change(read_state(view, project), wanted)
 
-    def check_and_stop_runs() -> None:
+    session = open_session(context)
+    options = ChangeOptions.of(context.options)
+    plans = accept_changes(session, [change], options)
+    if not options.dry_run:
         if runs:
             require_root(context, {run.node for run in runs})
             send_counts(context.agent, project, counts)  # or the end of a run would start the next
             stop_runs(context, project, runs)
-
-    change_services(context, Change(read_state(view, project), wanted), check_and_stop_runs)
-    if jobs and names and not context.options.dry_run:
-        stop_late_runs(context, project, jobs, runs)
+        carry_out(session, [change], plans, options)
+        if jobs and names:
+            stop_late_runs(context, project, jobs, runs)
     warn_of_other_runs(context, project, names, runs)
 
 
@@ -106,7 +114,7 @@ def _start(context: Context) -> None:
     if not stopped:
         print("nothing is stopped")
     change = Change(read_state(view, project), Wanted(counts=dict.fromkeys(stopped)), served=names)
-    change_services(context, change)
+    apply_change(context, change)
 
 
 scale = Command(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import subprocess
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
@@ -18,8 +18,7 @@ from manor.cli.services.containers import (
     script_command,
 )
 from manor.client.snapshot import fetch_schedule
-from manor.config.errors import ManorError, NotFound
-from manor.model.schedule_parts import Schedule
+from manor.deployment.services import choose_instances
 from manor.shell import shell_script
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
@@ -56,26 +55,6 @@ def instance_command(
     return lambda words: script_command(
         context, hosts[node], script, [" ".join(instances), *flags, *words], terminal=terminal
     )
-
-
-def choose_instances(
-    schedule: Schedule, role: str, daemon: str, nodes: Collection[str], index: int | None
-) -> tuple[str, list[str]]:
-    """Pick one of `nodes`, preferably with a ready instance. Returns it and the service's instance names there."""
-    sandbox = schedule.sandbox_of(role)
-    placed: dict[str, list[str]] = {}
-    for placement in schedule.placements:
-        if (placement.role, placement.daemon) == (role, daemon):
-            for number in range(placement.count):
-                if index in (None, number):
-                    placed.setdefault(placement.host, []).append(f"{sandbox}/{placement.process}.{number}")
-    if not placed:
-        raise NotFound(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
-    ready = schedule.ready_hosts(role, daemon)
-    chosen = min((node for node in placed if node in nodes), key=lambda node: node not in ready, default=None)
-    if chosen is None:
-        raise ManorError(f"`{role}/{daemon}` runs on {', '.join(placed)}; name one with --node or --cluster USER@HOST")
-    return chosen, placed[chosen]
 
 
 main = Command(

@@ -14,9 +14,9 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services import port_relay
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
-from manor.cli.services.exec import choose_instances
 from manor.client.snapshot import fetch_schedule
 from manor.config.errors import ManorError
+from manor.deployment.services import choose_instances
 from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed, RootRefused
 from manor.shell import shell_script

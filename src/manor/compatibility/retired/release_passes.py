@@ -42,7 +42,7 @@ def limit_databases(
 ) -> BuiltRelease:
     for name, warning in find_start_first_databases(project, release, read_files).items():
         release = release.with_spec(release.spec.with_update_order(name, None))
-        warn(warning)
+        warn(str(warning))
     return release
 
 

@@ -6,6 +6,8 @@ CHANGES = Changes(
     names={
         "volume_operations.access:POLL_S": "client.wait:EVERY_S",
         "volume_operations.access:STOP_WITHIN_S": "client.timeouts:SETTLES_WITHIN_S",
+        "volume_operations.backup_first:require_backups": "compatibility.retired.deployment.checks:require_backups",
+        "volume_operations.password_check:check_passwords": "compatibility.retired.deployment.callbacks:check_passwords",
         "volume_operations.remove:RETRY_EVERY_S": "client.timeouts:SLOW_POLL_S",
         "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
         "volume_operations.remove:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",

@@ -1,4 +1,4 @@
 """Check a project against the cluster, build its images, and assemble its frozen release.
 
-Start with `compose_project.py`, or `from_images.py` for a native project. Each `record_…` step returns a new release.
+Start with `compose_project.py` or `native_project.py`. Each `check_…` function turns facts into findings.
 """

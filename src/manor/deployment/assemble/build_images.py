@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from manor.delivery.progress import Display, QuietDisplay, show_row
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
+from manor.kernel.startup import importing
 from manor.vagga.builder_choice import BuilderKind, builds_on_node, requested_builder
 from manor.vagga.standby import run_in_standby
 
@@ -54,7 +56,6 @@ def build_roles(
     """
     if sys.platform != "linux":
         raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
-    options = DeployOptions.of(options)  # released callers pass parsed arguments
     if options.no_build:
         return True
     command = [*(["--file", str(file)] if file else []), "_build", "--layered"]
@@ -123,6 +124,15 @@ def build(
     is_built.set()
     if last_lines or not isinstance(display, QuietDisplay):
         show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
+
+
+def preload_steps() -> None:
+    """Import what only a new release needs. A command calls this while it waits for a build."""
+    with importing():
+        for module in ("plan.planner", "plan.guarantees", "execute.upload", "execute.follow", "execute.verdicts"):
+            import_module(f"manor.deployment.{module}")
+        for module in ("failed_requests", "killed_servers"):
+            import_module(f"manor.client.{module}")
 
 
 def is_up_to_date(directory: Path, file: Path, container: str) -> bool:

@@ -7,13 +7,15 @@ from collections.abc import Iterator
 from manor.compose.parser.model import Project
 from manor.compose.secret_files import check_built_image
 from manor.delivery.source import shared_layers
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
 
 
-def review_secret_files(project: Project, release: BuiltRelease) -> Iterator[str]:
+def check_secret_files(project: Project, release: BuiltRelease) -> Iterator[Finding]:
     """Look only in the shared layers, which the Dockerfile has made. The topmost one has the service's mounts."""
     for name, record in release.spec.services.items():
         service = project.spec.services.get(name)
         if service and service.build and (root := release.root_of(record.image)):
             indexes = [layer.parent / "files" for layer in shared_layers(root).values()]
-            yield from (f"{name}: {warning}" for warning in check_built_image(project, service.build, indexes))
+            for line in check_built_image(project, service.build, indexes):
+                yield Finding(Severity.NOTICE, line, name)

@@ -1,363 +1,274 @@
-"""The Compose side of `manor deploy`: load the project, compile it for a cluster, and assemble its release."""
+"""The steps of `deploy.py` for a Compose project. Functions raise ManorError.
+
+Compiling ends with a vagga.yaml in `.vagga/.compose/PROJECT/`, in which each tag is pinned to the image that the
+cluster runs. vagga builds that here or on a node, and the release then gets what only the images can tell.
+"""
 
 from __future__ import annotations
 
-import contextlib
-import os
+import dataclasses
 import sys
-import time
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Protocol
 
 import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
 from manor.client.connection import Connection
 from manor.compose.build_access import build_credentials
-from manor.compose.compiler import CompiledProject, compile_release
 from manor.compose.current_tags import CurrentTags
-from manor.compose.encryption import Encryptor
-from manor.compose.image_choice import choose_images
-from manor.compose.images import project_root
-from manor.compose.mount_notices import describe_guesses
-from manor.compose.orphans import describe_orphans, volume_conflicts
-from manor.compose.parser.config_json import format_config
-from manor.compose.parser.loader import Selection, load_project
-from manor.compose.parser.model import Diagnostics
-from manor.compose.service import RouteCheck, Service, Target
+from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.service import Service
 from manor.compose.yaml_output import dump
+from manor.config.errors import visible
 from manor.delivery.progress import Display
-from manor.delivery.project_section import MountRecord
-from manor.deployment.assemble import architectures
-from manor.deployment.assemble.build_images import needs_node
-from manor.deployment.assemble.built_secrets import review_secret_files
-from manor.deployment.assemble.databases import review_dumps
-from manor.deployment.assemble.directory_lock import make_directories
+from manor.deployment.assemble import compose_checks
+from manor.deployment.assemble.architectures import describe_restriction
+from manor.deployment.assemble.build_images import build_roles, needs_node, preload_steps
+from manor.deployment.assemble.built_secrets import check_secret_files
+from manor.deployment.assemble.compilation import (
+    ClusterFacts,
+    Compilation,
+    ComposeSource,
+    compile_source,
+    fetch_facts,
+    recall_facts,
+)
+from manor.deployment.assemble.databases import check_dumps
+from manor.deployment.assemble.directory_lock import lock_generated_files, make_directories
 from manor.deployment.assemble.finish import finish_release
-from manor.deployment.assemble.formats import describe_new_behavior, require_current_nodes, with_anonymous_volumes
+from manor.deployment.assemble.formats import require_current_nodes
 from manor.deployment.assemble.from_images import attach_images
-from manor.deployment.assemble.hostnames import describe_kept_hostnames, find_kept_hostnames
-from manor.deployment.assemble.image_files import ReadFiles, read_image_files
+from manor.deployment.assemble.image_files import read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
-from manor.deployment.assemble.image_sources import known_images
 from manor.deployment.assemble.image_volumes import find_image_volumes
-from manor.deployment.assemble.lost_variables import find_lost_variables, guess_lost_variables, is_outdated
-from manor.deployment.assemble.mount_records import fetch_pins, known_mounts
-from manor.deployment.assemble.route_check import refuse_routes_of_orphans, route_problems
-from manor.deployment.assemble.shipped_notices import review_shipped_files
-from manor.deployment.assemble.volume_notices import describe_volumes, preview_volumes
+from manor.deployment.assemble.lost_variables import (
+    find_lost_variables,
+    guess_lost_variables,
+    is_outdated,
+    record_sources,
+)
+from manor.deployment.assemble.preflight import judge_unplaceable, require_majority
+from manor.deployment.assemble.provenance import Provenance, fetch_provenance
+from manor.deployment.assemble.route_check import check_routes_of_orphans, route_problems
+from manor.deployment.assemble.volume_notices import ExpectedVolumes
+from manor.deployment.findings import Finding, Review, Severity
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_features import nodes_without
-from manor.deployment.options import DeployOptions
-from manor.deployment.queries import ENABLE, fetch_base, fetch_default_sandbox, fetch_release
+from manor.deployment.queries import ENABLE, fetch_default_sandbox, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.session import Session
 from manor.features import Feature
-from manor.http.client import Client
 from manor.kernel.files import write_whole
-from manor.model.allowances import Allowances
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
-
-ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
-
-
-class _ClusterFacts(msgspec.Struct, kw_only=True):
-    """What compiling needs from the cluster. Stored after each deployment, so that `--show` works offline."""
-
-    encryptor: Encryptor
-    architecture: str | None = None  # None: this machine's
-    restricted_to: str | None = None  # the architecture that the release records
-    own_sandbox: bool = False
-    allowances: Allowances | None = None
-    volumes: list[str] | None = None
-    mounts: list[MountRecord] = []
-    kept_hostnames: dict[str, str] = {}
-    current: dict[str, Any] = {}  # the release that runs
+from manor.vagga.builder_choice import BuilderKind
 
 
-class ComposeDeployment:
-    """One run of `manor deploy` on a Compose project. Methods raise ManorError."""
+class ComposeProject(Struct, frozen=True):
+    """A Compose project as a `Deployable`."""
 
-    def __init__(self, options: DeployOptions) -> None:
-        options = DeployOptions.of(options)  # released callers pass parsed arguments
-        self._remove_orphans = options.remove_orphans
-        self._pull = options.pull
-        self._builder = options.builder
-        self._no_build = options.no_build
-        self._keeps_tags = self._no_build or options.keep_tags
-        self._tags: CurrentTags | None = None  # set by `prepare`: `--show` asks no registry
-        self._removed = ReleaseSpec()  # the last release, if none runs
-        self._pins: ImagePins | None = None  # set by `prepare`
-        self._announced: list[str] = []  # the notices that came before the build
-        self._diagnostics = Diagnostics()
-        selection = Selection(
-            files=options.file, env_files=options.env_file, profiles=options.profile, name=options.project_name,
-            scheduled=options.show != "compose",
-        )  # fmt: skip
-        self.project = load_project(Path.cwd(), os.environ, selection, self._diagnostics)
-        self.name, self.root = self.project.name, project_root(self.project)
-        self._generated = self.root / ".vagga/.compose" / self.name
-        self.vagga_file = self._generated / "vagga.yaml"
-        self._facts = _ClusterFacts(encryptor=Encryptor(role=self.name))
-        self._orphans: dict[str, str] = {}
-        self._node_architectures: dict[str, str] = {}
-        self._nodes_without_lock: list[str] = []
-        self.native: CompiledProject | None = None  # set by `prepare`
-        with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
-            self._facts = msgspec.json.decode((self._generated / "cluster.json").read_bytes(), type=_ClusterFacts)
-        self._running = ReleaseSpec.read(self._facts.current)
+    source: ComposeSource
 
     @property
-    def _last(self) -> ReleaseSpec:
-        """The running release, or the last one of a removed project, whose volumes may have outlived it."""
-        return self._running or self._removed
+    def names(self) -> list[str]:
+        return [self.source.name]
 
-    @property
-    def restricted_to(self) -> str | None:
-        """The architecture that `prepare` chose, if any."""
-        return self._facts.restricted_to
+    def compile(self, session: Session, review: Review, workspace: ExitStack) -> Compilation:
+        workspace.enter_context(lock_generated_files(self.source.root, session.display))
+        present = fetch_role(session.connection, self.source.name)
+        return prepare_build(session.connection, self.source, present, present.destination, review)
 
-    @property
-    def kept_orphans(self) -> list[str]:
-        """The services that the release keeps, although the file no longer has them."""
-        return [] if self._remove_orphans else list(self._orphans)
+    def check(self, connection: Connection, compiled: Compilation) -> Iterator[Finding]:
+        require_majority(connection)
+        yield from compose_checks.check_cluster(connection, compiled.project, compiled.native)
+        unplaceable = compose_checks.describe_unplaceable(connection, compiled.project, compiled.native)
+        yield from judge_unplaceable(unplaceable, compiled.options)
+        deployed = [name for name, role in fetch_roles(connection).items() if role.destination]
+        yield from compose_checks.check_env_files(compiled.project, compiled.options, deployed)
 
-    @property
-    def pinned_names(self) -> list[str]:
-        """The tags for which the build is told to use the cluster's image."""
-        return [] if self._pins is None else self._pins.pinned_names
+    def provenance(self, connection: Connection, compiled: Compilation) -> Provenance:
+        project = compiled.project
+        options = compiled.options
+        found = fetch_provenance(connection, project.directory, self.names, options.env_file or ())
+        origin = replace(found.origin, compose_file=visible(Path(project.file).name), variables=record_sources(project))
+        return replace(found, origin=origin, volumes=compiled.native.volumes, is_named=bool(options.project_name))
 
-    def show(self, what: str, cluster: str) -> str:
-        if what == "compose":
-            self._print_warnings()
-            self._diagnostics.raise_errors()
-            return format_config(self.project)
-        return "\n".join(f"--- # {name}\n{text}" for name, text in self.compile().files(cluster).items())
+    def build(
+        self, session: Session, compiled: Compilation, review: Review, workspace: ExitStack
+    ) -> list[BuiltRelease]:
+        options = compiled.options
+        if options.no_build and (options.builder == BuilderKind.NODE or sys.platform != "linux"):
+            remedy = "leave it out: a node builds only what changed"
+            raise DeployFailed(f"--no-build needs images on this computer; {remedy}")
+        if not options.no_build and needs_node(compiled.native.containers, options.builder):
+            from manor.deployment.assemble.node_build import open_node_build
 
-    def compile(self, check_routes: RouteCheck | None = None) -> CompiledProject:
-        """Compile for the cluster as it was last seen."""
-        facts = self._facts
-        encryptor = self._facts.encryptor
-        encryptor.known = encryptor.used | encryptor.known
-        encryptor.used = {}
-        running = self._running
-        target = Target(
-            encrypt=encryptor.encrypt,
-            architecture=facts.architecture,
-            own_sandbox=facts.own_sandbox,
-            allowances=facts.allowances,
-            volumes=facts.volumes,
-            mounted_volumes=running.named_volumes | running.shipped_volumes,
-            mounts=facts.mounts,
-            kept_hostnames=facts.kept_hostnames,
-            check_routes=check_routes,
-            empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
-            run_id=str(time.time_ns()),
-            with_anonymous_volumes=with_anonymous_volumes(self._last),
-            restricted_to=facts.restricted_to,
-            ciphertexts=encryptor.used,
-            external_volumes=self._last.external_volumes,
-            running=running,
-            remove_orphans=self._remove_orphans,
-        )
-        known = msgspec.structs.replace(known_images(self._last), refresh=self._pull)
-        if self._tags is not None:
-            pull_problem = partial(self._tags.pull_problem, architecture=facts.architecture)
-            known = msgspec.structs.replace(known, pull_problem=pull_problem)
+            on_node = workspace.enter_context(open_node_build(session.connection.agent, compiled, session.display))
+            return [dataclasses.replace(build_release(compiled, on_node, review), node_build=on_node)]
         try:
-            self.project = choose_images(self.project, known, self._diagnostics)
-            native = compile_release(self.project, target, self._diagnostics)
-        finally:
-            self._print_warnings()
-        self._orphans = native.orphans
-        return native
+            return [build_release(compiled, _LocalBuild(compiled, session.display), review)]
+        except DeployFailed:
+            from manor.deployment.assemble.unknown_accounts import check_accounts
 
-    def prepare(
-        self, agent: Client | Connection, present: RoleInfo, version: str | None, display: Display
-    ) -> ProjectRole:
-        """Compile for this cluster and write the files to build from. `present` is the role, running `version`."""
-        self._fetch_facts(agent, present, version)
-        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-        self._choose_architecture(nodes, present, display)
-        self._tags = CurrentTags(self.root)
-        native = self.compile(None if present.is_in_roles_file else partial(route_problems, agent, [self.name]))
-        self.native = native
-        require_current_nodes(nodes)
-        if changes := describe_new_behavior(self._running):
-            display.say(f"{self.name}: {changes}")
-        if self._orphans:
-            self._nodes_without_lock = nodes_without(agent, Feature.ONE_WRITER)
-            fate = "will be stopped; volumes are kept" if self._remove_orphans else "stop them with --remove-orphans"
-            if self._remove_orphans and "commands" in self._orphans.values():
-                fate += "; a job finishes its present run, unless you end that with `manor stop JOB`"
-            for line in describe_orphans(self.project, self._orphans):
-                display.say(f"{self.name}: {line} ({fate})")
-        make_directories(self._generated.parent.parent, self._generated.parent, self._generated)
-        stored = msgspec.structs.replace(self._facts, current={}) if self._remove_orphans else self._facts
-        for name, content in {
-            ".gitignore": b"*\n",
-            "cluster.json": msgspec.json.encode(stored),
-            "release.yaml": dump(native.spec.document).encode(),
-        }.items():
-            write_whole(self._generated / name, content, mode=0o600)
-        earlier = ReleaseSpec() if self._pull else self._last
-        foreign = self._facts.architecture
-        builder_architecture = foreign if foreign and needs_node(native.containers, self._builder) else None
-        self._pins = ImagePins(native, earlier, self._generated / "pulled.json", builder_architecture)
-        if not (self._pull or self._keeps_tags):
-            self._follow_tags(self._pins, self._tags, display)
-        self._write_containers()
-        self._announce_volumes(native, display)
-        if self._orphans and not self._remove_orphans:
-            refuse_routes_of_orphans(self.name, native.spec.role or {}, self._orphans)
-        build_credentials(self.project).export()
-        return ProjectRole(**native.role | {"release": str((self._generated / "release.yaml").relative_to(self.root))})
+            review.report(check_accounts(compiled.project, compiled.native, compiled.vagga_file))
+            raise
 
-    def release(self, role: ProjectRole, display: Display) -> BuiltRelease:
-        """Assemble the release from the built images."""
-        return self.build_release(lambda: role, display)
 
-    def build_release(
-        self, build: Callable[[], ProjectRole], display: Display, read_files: ReadFiles = read_image_files
-    ) -> BuiltRelease:
-        """Assemble the release from the images of `build`, which runs again if a cached tag turns out to have moved."""
-        release = self._build_pinned(build, display)
-        self._refuse_shared_volumes(release.spec)
-        assert self.native is not None
-        release, warnings = finish_release(
-            self.project, self.native, release, self._running, self._node_architectures, read_files
-        )
-        self._announce_built_volumes(release, display)
-        for warning in (*warnings, *review_dumps(release), *review_secret_files(self.project, release)):
-            display.say(warning)
-        return self.review_variables(release)
+def prepare_build(
+    connection: Connection, source: ComposeSource, present: RoleInfo, version: str | None, review: Review
+) -> Compilation:
+    """Compile for this cluster, and write the files to build from. `present` is the role, running `version`."""
+    default = fetch_default_sandbox(connection)
+    if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
+        compile_source(source, recall_facts(source), review)  # errors in the file come first
+        raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
+    facts = fetch_facts(connection, source, present, version)
+    if restriction := describe_restriction(facts.node_architectures, facts.stored.restricted_to):
+        review.report([Finding(Severity.NOTICE, restriction, source.name)])
 
-    def _build_pinned(self, build: Callable[[], ProjectRole], display: Display) -> BuiltRelease:
-        self.native = self.native or self.compile()
-        if self._pins is None:
-            return attach_images(self.project, self.native, build())
-        while True:
-            release, moved = self._pins.record_digests(attach_images(self.project, self.native, build()))
-            if not moved:
-                break
-            if self._no_build:
-                problem = f"the last build may have another {moved[0]} than the cluster runs"
-                raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
-            display.say(f"{self.name}: building again, from the {', '.join(moved)} that the cluster runs")
-            self._write_containers()
-        if names := self._pins.kept_names:
-            display.say(f"{self.name}: using the cluster's {', '.join(names)}; --pull fetches newer images")
-        return release
+    tags = CurrentTags(source.root)
+    check_routes = None if present.is_in_roles_file else partial(route_problems, connection, [source.name])
+    compiled = compile_source(source, facts, review, tags, check_routes)
+    require_current_nodes(connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
+    review.report(compose_checks.check_running_release(compiled))
+    if compiled.native.orphans:
+        compiled = replace(compiled, nodes_without_lock=nodes_without(connection, Feature.ONE_WRITER))
 
-    def _announce_built_volumes(self, release: BuiltRelease, display: Display) -> None:
-        existing = self._facts.volumes or ()
-        notices = describe_volumes(self.project, release, self._running, existing)
-        unshipped = review_shipped_files(release, self._running, existing)
-        for notice in (*notices, *unshipped, *self._hostname_notices(release.spec)):
-            if notice not in self._announced:
-                display.say(notice)
+    _write_records(compiled)
+    compiled = replace(compiled, pins=_choose_pins(compiled, tags, review))
+    _write_containers(compiled)
 
-    def review_variables(self, release: BuiltRelease) -> BuiltRelease:
-        """Compare the sources of the variables with those of the last release."""
-        origin = self._last.origin
-        if origin is None or origin.variables is None:
-            guessed = guess_lost_variables(self.project, self._last.encrypted or {}, self._facts.encryptor)
-            return replace(release, hazards=tuple(guessed))
-        lost = find_lost_variables(origin.variables, self.project)
-        has_new_needs = not lost and is_outdated(origin.variables, self.project)
-        return replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)
+    announced = list(compose_checks.check_mounts(compiled, _add_image_volumes(compiled)))
+    review.report(announced)
+    if compiled.kept_orphans:
+        review.report(check_routes_of_orphans(source.name, compiled.native.spec.role or {}, compiled.kept_orphans))
+    build_credentials(compiled.project).export()
+    return replace(compiled, announced=announced)
 
-    def _follow_tags(self, pins: ImagePins, tags: CurrentTags, display: Display) -> None:
-        diagnostics = Diagnostics()
-        services = [Service(name, self.project, diagnostics) for name in self.project.spec.services]
-        moved = pins.follow_tags(services, tags)
-        for warning in (warning for warning in diagnostics.warnings if warning not in self._diagnostics.warnings):
-            print(warning, file=sys.stderr)
-        diagnostics.raise_errors()
-        if moved:
-            display.say(f"{self.name}: pulling a newer {', '.join(moved)}, as the file asks")
 
-    def _write_containers(self) -> None:
-        assert self.native is not None and self._pins is not None
-        if not self._no_build:
-            self._pins.apply()
-        write_whole(self.vagga_file, dump({"containers": self.native.containers}).encode(), mode=0o600)
+def _write_records(compiled: Compilation) -> None:
+    """Store the cluster's facts for `--show`, and the compiled release, which messages refer to."""
+    directory = compiled.generated
+    make_directories(directory.parent.parent, directory.parent, directory)
+    stored = compiled.facts.stored
+    if compiled.options.remove_orphans:
+        stored = replace(stored, current={})
+    write_whole(directory / ".gitignore", b"*\n", mode=0o600)
+    write_whole(directory / "cluster.json", msgspec.json.encode(stored), mode=0o600)
+    write_whole(directory / "release.yaml", dump(compiled.native.spec.document).encode(), mode=0o600)
 
-    def _announce_volumes(self, native: CompiledProject, display: Display) -> None:
-        """Print the notices about volumes, and add the images' new volumes to those that the safeguard checks."""
-        declared = find_image_volumes(
-            native.containers, self.root, self._generated / "volumes.json", refresh=self._pull
-        )
-        expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
-        daemons = {}
-        for name, daemon in native.spec.daemons.items():
-            if name not in expected:  # an orphan
-                continue
-            volumes = expected[name].values()
-            named = [volume.name for volume in volumes if volume.name and not volume.ship]
-            shipped = [volume.name for volume in volumes if volume.name and volume.ship]
-            daemons[name] = msgspec.structs.replace(daemon, named_volumes=named, shipped_volumes=shipped)
-            native.volumes.update({volume: {} for volume in named if volume not in native.volumes})
-        preview = ReleaseSpec(daemons=daemons)
-        self._refuse_shared_volumes(preview)
-        self._announced = [
-            *describe_guesses(self.project, native.sources),
-            *preview_volumes(self.project, native, expected, self._running, self._facts.volumes or ()),
-            *self._hostname_notices(preview),
-        ]
-        for notice in self._announced:
-            display.say(notice)
 
-    def _refuse_shared_volumes(self, release: ReleaseSpec) -> None:
-        """Raise DeployFailed if a renamed service could run beside its former self on a volume."""
-        conflicts = volume_conflicts(release, self._running, self._orphans, self._facts.volumes or ())
-        conflict = next(conflicts, None)
-        if conflict is None:
-            return
-        if not self._remove_orphans:
-            raise DeployFailed(f"{conflict}; deploy with --remove-orphans, which stops the old one first")
-        if self._nodes_without_lock:
-            old = ", ".join(self._nodes_without_lock[:5])
-            raise DeployFailed(f"{conflict}, and manor on {old} is too old to prevent that; run `manor setup`")
+def _choose_pins(compiled: Compilation, tags: CurrentTags, review: Review) -> ImagePins:
+    """Keep the cluster's images, except with `--pull`, and where a service's pull policy follows its tag."""
+    options = compiled.options
+    earlier = ReleaseSpec() if options.pull else compiled.facts.last
+    foreign = compiled.facts.stored.architecture
+    builder_architecture = foreign if foreign and needs_node(compiled.native.containers, options.builder) else None
+    pins = ImagePins(compiled.native, earlier, compiled.generated / "pulled.json", builder_architecture)
+    if options.pull or options.no_build or options.keep_tags:
+        return pins
+    diagnostics = Diagnostics()
+    services = [Service(name, compiled.project, diagnostics) for name in compiled.project.spec.services]
+    moved = pins.follow_tags(services, tags)
+    warnings = [warning for warning in diagnostics.warnings if warning not in compiled.diagnostics.warnings]
+    review.report(Finding(Severity.DIAGNOSTIC, str(warning)) for warning in warnings)
+    diagnostics.raise_errors()
+    if moved:
+        notice = f"pulling a newer {', '.join(moved)}, as the file asks"
+        review.report([Finding(Severity.NOTICE, notice, compiled.name)])
+    return pins
 
-    def _hostname_notices(self, release: ReleaseSpec) -> list[str]:
-        return [f"{self.name}: {notice}" for notice in describe_kept_hostnames(release, self._running)]
 
-    def _fetch_facts(self, agent: Client | Connection, present: RoleInfo, version: str | None) -> None:
-        default = fetch_default_sandbox(agent)
-        if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
-            self.compile()  # errors in the file come first
-            raise DeployFailed(f"this cluster does not accept Compose projects yet; an administrator runs `{ENABLE}`")
-        base = fetch_base(agent, self.name, version)
-        running = self._running = ReleaseSpec.read(base.release)
-        known = self._facts.encryptor.used | (running.encrypted or {})
-        self._removed = ReleaseSpec() if running else fetch_release(agent, self.name, present.newest_version)
-        pins = fetch_pins(agent, self.project)
-        self._facts = _ClusterFacts(
-            encryptor=Encryptor(
-                role=self.name, public_key=default.public_key, fingerprint_key=base.fingerprint_key, known=known
-            ),
-            architecture=None if base.machine == os.uname().machine else ARCHITECTURES.get(base.machine),
-            own_sandbox=self.name in default.own_sandboxes,
-            allowances=default.allowances_of(self.name),
-            volumes=sorted({*pins, *present.volumes}),
-            mounts=known_mounts(pins, running, self._removed),
-            kept_hostnames=find_kept_hostnames(agent, self.name, self.project.spec, present, running),
-            current=base.release,
-        )
+def _write_containers(compiled: Compilation) -> None:
+    if compiled.pins is not None and not compiled.options.no_build:
+        compiled.pins.apply()
+    write_whole(compiled.vagga_file, dump({"containers": compiled.native.containers}).encode(), mode=0o600)
 
-    def _choose_architecture(self, nodes: Mapping[str, NodeInfo], present: RoleInfo, display: Display) -> None:
-        facts = self._facts
-        by_node = architectures.node_architectures(nodes)
-        self._node_architectures = by_node
-        chosen = facts.restricted_to = architectures.project_architecture(self.project, nodes, present, self._running)
-        if chosen is not None:
-            facts.architecture = None if chosen == ARCHITECTURES.get(os.uname().machine) else chosen
-        if restriction := architectures.describe_restriction(by_node, chosen):
-            display.say(f"{self.name}: {restriction}")
 
-    def _print_warnings(self) -> None:
-        for warning in sorted(self._diagnostics.warnings, key=lambda problem: problem.at):
-            print(warning, file=sys.stderr)
+def _add_image_volumes(compiled: Compilation) -> ExpectedVolumes:
+    """Add the volumes that the daemons' images declare to the project's, and return what each service will mount."""
+    native = compiled.native
+    cache = compiled.generated / "volumes.json"
+    declared = find_image_volumes(native.containers, compiled.root, cache, refresh=compiled.options.pull)
+    expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
+    for daemon in native.spec.daemons:
+        for volume in expected.get(daemon, {}).values():
+            if volume.name and not volume.ship:
+                native.volumes.setdefault(volume.name, {})
+    return expected
+
+
+class _Builder(Protocol):
+    """Where the images are built: `_LocalBuild` or `NodeBuild`."""
+
+    def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole: ...
+
+    def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]: ...
+
+
+class _LocalBuild(Struct, frozen=True):
+    source: ComposeSource
+    display: Display
+
+    def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
+        source = self.source
+        options = replace(source.options, pull=refresh)
+        build_roles(options, source.root, {source.name: role}, self.display, source.vagga_file, preload_steps)
+        return role
+
+    def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]:
+        return read_image_files(root, paths)
+
+
+def build_release(compiled: Compilation, builder: _Builder, review: Review) -> BuiltRelease:
+    """Build the images, and return the finished release."""
+    project = compiled.project
+    facts = compiled.facts
+    release = _build_pinned(compiled, builder, review)
+    review.report(compose_checks.check_shared_volumes(compiled, release.spec))
+    release, findings = finish_release(
+        project, compiled.native, release, facts.running, facts.node_architectures, builder.read_files
+    )
+    review.report(compose_checks.check_built_mounts(compiled, release))
+    review.report(findings)
+    review.report(check_dumps(release))
+    review.report(check_secret_files(project, release))
+    return with_lost_variables(dataclasses.replace(release, orphans=compiled.kept_orphans), project, facts)
+
+
+def _build_pinned(compiled: Compilation, builder: _Builder, review: Review) -> BuiltRelease:
+    """Build the images, and again if a cached tag turns out to be another image than the cluster's."""
+    while True:
+        role = builder.build(compiled.role, refresh=compiled.options.pull)
+        release = attach_images(compiled.project, compiled.native, role)
+        if compiled.pins is None:
+            return release
+        release, moved = compiled.pins.record_digests(release)
+        if not moved:
+            break
+        if compiled.options.no_build:
+            problem = f"the last build may have another {moved[0]} than the cluster runs"
+            raise DeployFailed(f"{problem}; leave out --no-build, or add --pull to deploy it anyway")
+        notice = f"building again, from the {', '.join(moved)} that the cluster runs"
+        review.report([Finding(Severity.NOTICE, notice, compiled.name)])
+        _write_containers(compiled)
+    if names := compiled.pins.kept_names:
+        notice = f"using the cluster's {', '.join(names)}; --pull fetches newer images"
+        review.report([Finding(Severity.NOTICE, notice, compiled.name)])
+    return release
+
+
+def with_lost_variables(release: BuiltRelease, project: Project, facts: ClusterFacts) -> BuiltRelease:
+    """Note the variables that only the last release had. The plan makes them hazards if the release changes."""
+    origin = facts.last.origin
+    if origin is None or origin.variables is None:
+        guessed = guess_lost_variables(project, facts.last.encrypted or {}, facts.stored.encryptor)
+        return dataclasses.replace(release, hazards=tuple(guessed))
+    lost = find_lost_variables(origin.variables, project)
+    has_new_needs = not lost and is_outdated(origin.variables, project)
+    return dataclasses.replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)

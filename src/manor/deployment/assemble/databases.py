@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from manor.compose.parser.model import Project
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
 from manor.lithos.databases.commands import Command, ReadScript
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
@@ -51,7 +52,7 @@ def _find_logins(
 
 def find_start_first_databases(
     project: Project, release: BuiltRelease, read_files: ReadFiles = read_image_files
-) -> dict[str, str]:
+) -> dict[str, Finding]:
     """Return a warning for each database with `start-first`, which no node obeys. Raises DeployFailed for replicas."""
     warnings = {}
     for name, declared in release.spec.declared("daemons").items():
@@ -68,14 +69,16 @@ def find_start_first_databases(
             from manor.model.rules.one_writer import scaling_refusal
 
             raise DeployFailed(f"{at}: {scaling_refusal(name, volume)}")
-        warnings[name] = (
-            f"{at}: warning: `{name}` stops before its successor starts, because two database servers would corrupt"
-            f" the volume `{volume}`; remove `order: start-first` from it"
+        warnings[name] = Finding(
+            Severity.WARNING,
+            f"`{name}` stops before its successor starts, because two database servers would corrupt"
+            f" the volume `{volume}`; remove `order: start-first` from it",
+            at,
         )
     return warnings
 
 
-def review_dumps(release: BuiltRelease) -> Iterator[str]:
+def check_dumps(release: BuiltRelease) -> Iterator[Finding]:
     """Yield a warning for each volume whose backup command cannot see all that is written to it."""
     services = release.spec.service_mounts
     for volume, backup in release.spec.declared("backups").items():
@@ -83,9 +86,11 @@ def review_dumps(release: BuiltRelease) -> Iterator[str]:
         written = {mount.subpath for mount in mounts if mount.volume == volume and not mount.read_only}
         writers = [name for name, service in services.items() if service.may_write(volume)]
         if backup.get("command") and len(written) > 1 and len(writers) > 1:
-            yield (
-                f"{release.name}: warning: {' and '.join(writers)} write to different parts of the volume `{volume}`,"
-                " but its backup command runs in only one; give each a volume of its own"
+            yield Finding(
+                Severity.WARNING,
+                f"{' and '.join(writers)} write to different parts of the volume `{volume}`,"
+                " but its backup command runs in only one; give each a volume of its own",
+                release.name,
             )
 
 

@@ -7,19 +7,21 @@ from __future__ import annotations
 
 import posixpath
 import stat
+from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 
 from manor.compose.parser.model import Project
 from manor.config.errors import Position, visible
 from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.findings import Finding, Severity
+from manor.deployment.release import BuiltRelease
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.formats.container import ContainerConfig
 
 
-def require_executables(project: Project, release: BuiltRelease) -> None:
-    """Raise DeployFailed if a service or job of a release that was built here cannot be executed."""
+def check_executables(project: Project, release: BuiltRelease) -> Iterator[Finding]:
+    """Yield an error if a service or job of a release that was built here cannot be executed."""
     spec = release.spec
     if spec.setup_services is not None:  # it starts only some of them
         return
@@ -28,7 +30,7 @@ def require_executables(project: Project, release: BuiltRelease) -> None:
     for name, _, root, config in release.built(started):
         problem = _find_problem(root, config)
         if problem is not None:
-            raise DeployFailed(f"{_find_position(project, name)}: {name}: {visible(problem)}")
+            yield Finding(Severity.ERROR, f"{_find_position(project, name)}: {name}: {visible(problem)}")
 
 
 def _find_problem(root: Path, config: ContainerConfig) -> str | None:

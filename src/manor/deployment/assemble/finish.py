@@ -21,6 +21,7 @@ from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.shipped_notices import counted_mounts
 from manor.deployment.assemble.start_times import base_digest, may_start_slowly, up_timeout
 from manor.deployment.assemble.volume_notices import seed_digests
+from manor.deployment.findings import Finding
 from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import HOST_GATEWAY
@@ -34,7 +35,7 @@ def finish_release(
     running: ReleaseSpec,
     node_architectures: Mapping[str, str],
     read_files: ReadFiles = read_image_files,
-) -> tuple[BuiltRelease, list[str]]:
+) -> tuple[BuiltRelease, list[Finding]]:
     """Return a Compose project's complete release, and a warning for each setting that it overrides.
 
     Raises DeployFailed, ConfigError.

@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from manor.compose.compiler import CompiledProject, explain_finding, role_position
+from manor.compose.compiler import CompiledProject, role_position
 from manor.compose.parser.model import Project
 from manor.compose.service import KeyPath
 from manor.compose.yaml_output import scalars_as_text
@@ -52,7 +52,7 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
         services[name].image: mounted_paths(compiled.containers[container]["setup"], compiled.root)
         for name, container in compiled.images.items()
     }
-    return dataclasses.replace(release, explain=partial(explain_finding, project), mounted=mounted)
+    return dataclasses.replace(release, compose=project, mounted=mounted)
 
 
 def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:

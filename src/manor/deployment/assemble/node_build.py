@@ -31,7 +31,7 @@ from manor.delivery.progress import Display, say_detail, show_row
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_context import IMAGE_FILES, BuildContext
 from manor.deployment.assemble.build_images import LAST_LINES, show_progress
-from manor.deployment.assemble.compose_project import ARCHITECTURES, ComposeDeployment
+from manor.deployment.assemble.compilation import ARCHITECTURES, Compilation
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.missing_images import images_to_send
 from manor.deployment.release import BuiltRelease, DeployFailed
@@ -72,7 +72,7 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
 
 
 @contextlib.contextmanager
-def open_node_build(agent: Client, compose: ComposeDeployment, display: Display) -> Iterator[NodeBuild]:
+def open_node_build(agent: Client, compose: Compilation, display: Display) -> Iterator[NodeBuild]:
     """Hold the project's cache on a node. The node ends the build if this process disappears."""
     build = NodeBuild(replace(agent, answer_within_s=REPLY_WITHIN_S), compose, display)
     threading.Thread(target=build.keep_alive, daemon=True).start()
@@ -83,7 +83,7 @@ def open_node_build(agent: Client, compose: ComposeDeployment, display: Display)
 
 
 class NodeBuild:
-    def __init__(self, agent: Client, compose: ComposeDeployment, display: Display) -> None:
+    def __init__(self, agent: Client, compose: Compilation, display: Display) -> None:
         self._agent = agent
         self._compose = compose
         self._display = display
@@ -109,7 +109,6 @@ class NodeBuild:
     def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
         """Build the images, and return the role with the paths of their descriptions, which stand in for them."""
         compose = self._compose
-        assert compose.native is not None
         self._display.say(f"building on {self._node}")
         private = private_files(compose.project)
         context = BuildContext(compose.root, compose.native.containers, private, self._architecture)

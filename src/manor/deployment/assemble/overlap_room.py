@@ -5,37 +5,37 @@ Such an update would otherwise wait for a place until its deadline, and be rolle
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from manor.client.connection import Connection
 from manor.deployment.assemble.preflight import find_obstacles
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
 from manor.model.responses import RoleInfo
 
 
-def fit_updates(reads: Connection, release: BuiltRelease, role: RoleInfo, warn: Callable[[str], None]) -> BuiltRelease:
-    """Change the update order of such services in a Compose project's release, with a warning for each."""
+def find_crowded_updates(connection: Connection, release: BuiltRelease, role: RoleInfo) -> dict[str, Finding]:
+    """Return such services of a Compose project's release, each with a warning."""
     volume_hosts = {
         service: {role.volumes[volume] for volume in daemon.named_volumes if volume in role.volumes}
         for service, daemon in release.spec.daemons.items()
     }
-    obstacles = dict(find_obstacles(reads, release.name, release.spec.role or {}, volume_hosts, spare=1))
+    obstacles = dict(find_obstacles(connection, release.name, release.spec.role or {}, volume_hosts, spare=1))
     if not obstacles:
-        return release
-    for service in sorted(obstacles.keys() & _overlapping_services(reads, release, role)):
-        release = release.with_spec(release.spec.with_update_order(service, "stop-first"))
+        return {}
+    warnings = {}
+    for service in sorted(obstacles.keys() & _overlapping_services(connection, release, role)):
         limit = "`max_replicas_per_node`" if obstacles[service].option == "placement" else "its reservations"
-        warn(
-            f"warning: {release.name}/{service} is updated stop-first, because no node has room for an extra instance; "
-            f"to let old and new ones overlap, add a node or change {limit}"
+        warnings[service] = Finding(
+            Severity.WARNING,
+            f"{release.name}/{service} is updated stop-first, because no node has room for an extra instance; "
+            f"to let old and new ones overlap, add a node or change {limit}",
         )
-    return release
+    return warnings
 
 
-def _overlapping_services(reads: Connection, release: BuiltRelease, role: RoleInfo) -> set[str]:
+def _overlapping_services(connection: Connection, release: BuiltRelease, role: RoleInfo) -> set[str]:
     from manor.deployment.state import facts_of, fetch_state
     from manor.model.views.guarantees import Effect, find_guarantees
 
-    facts = facts_of(fetch_state(reads, release.name, role, release.spec))
+    facts = facts_of(fetch_state(connection, release.name, role, release.spec))
     guarantees = find_guarantees(release.spec, facts)
     return {service for guarantee in guarantees if guarantee.effect is Effect.OVERLAP for service in guarantee.services}

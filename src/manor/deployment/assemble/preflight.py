@@ -1,142 +1,111 @@
 """Refuse before the build what the cluster would refuse after it, or could never run.
 
-The Compose compiler checks the sandbox's allowances, ports, domains, secrets and external volumes. These checks are the
-rest. Functions raise ManorError.
+Compose and native projects share these checks. Functions raise ManorError.
 """
 
 from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Collection, Iterator, Mapping
-from functools import partial
-from pathlib import Path
-from typing import Any, Final
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 from manor.client.conditions.nodes import (
     has_majority,
     may_elect,
 )
 from manor.client.connection import Connection
-from manor.compose.compiler import CompiledProject, explain_finding
-from manor.compose.parser.model import Project
-from manor.delivery.releases import read_release
-from manor.deployment.assemble.from_images import read_declaration
-from manor.deployment.assemble.placement_check import Obstacle, find_obstacle
-from manor.deployment.assemble.replication_check import check_replication
-from manor.deployment.assemble.route_check import check_routes
-from manor.deployment.assemble.safeguard import require_known_options
-from manor.deployment.assemble.sandbox_check import refuse_sandbox_errors, require_declarable
-from manor.deployment.manifest import ProjectRole
-from manor.deployment.queries import fetch_default_sandbox, fetch_role, fetch_roles
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.findings import Finding, Severity
+from manor.deployment.node_features import nodes_without
+from manor.deployment.options import ChangeOptions
+from manor.deployment.queries import fetch_role
+from manor.deployment.release import DeployFailed
 from manor.deployment.services import manual_counts, schedule_of
+from manor.features import Feature
 from manor.http.client import Refused
-from manor.lithos.validation.resolve import sandbox_findings
 from manor.model.declaration import Daemon, Scaled
 from manor.model.release import ReleaseSpec
-from manor.model.responses import NodeOffer, RoleInfo, Status
+from manor.model.responses import NodeOffer, Status
 from manor.model.rules.releases import declared_role
 
-_COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
+if TYPE_CHECKING:
+    from manor.deployment.assemble.placement_check import Obstacle
+
+COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("deploy", "resources", "reservations")}
 
 
-def check_project(reads: Connection, project: Project, native: CompiledProject) -> list[str]:
-    """Check a Compose project against the cluster, and return a line for each service that cannot be placed."""
-    require_majority(reads)
-    require_known_options(reads, native.spec.role or {})
-    check_replication(
-        reads, native.name, native.spec.role or {}, lambda name: str(project.at("volumes", name, "x-manor"))
-    )
-    present = fetch_role(reads, native.name)
-    if present.is_in_roles_file:
-        return []
-    _check_default_sandbox(reads, project, native)
-    hosts = {}
-    for service, mounts in native.mounts.items():
-        names = (volume.value.get("name") for volume in mounts.volumes.values() if volume.tag == "Volume")
-        hosts[service] = {present.volumes[name] for name in names if name in present.volumes}
-    return [
-        f"{project.at('services', service, *_COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
-        for service, obstacle in find_obstacles(reads, native.name, native.spec.role or {}, hosts)
-    ]
+def check_declaration(
+    connection: Connection, role: str, release: ReleaseSpec, places: Mapping[str, object]
+) -> Iterator[Finding]:
+    """Check a `role:` section against the nodes and their storage. `places` says where each volume is declared."""
+    yield from check_known_options(connection, release.role)
+    if release.role and release.declared("volumes"):
+        from manor.deployment.assemble.replication_check import find_storage_problem
+
+        if problem := find_storage_problem(connection, role, release.role):
+            volume, text = problem
+            yield Finding(Severity.ERROR, text, places[volume])
 
 
-def check_native_roles(reads: Connection, directory: Path, roles: Mapping[str, ProjectRole]) -> list[str]:
-    """Check native roles against the cluster, and return a line for each daemon that cannot be placed."""
-    require_majority(reads)
-    present = fetch_roles(reads)
-    drafts = [_draft(directory, name, role) for name, role in roles.items()]
-    lines = []
-    for draft in drafts:
-        declaration = draft.spec.role
-        if declaration is None:
-            continue
-        require_known_options(reads, declaration)
-        check_replication(reads, draft.name, declaration, partial("{}: {}".format, draft.role.release))
-        if require_declarable(reads, draft, present.get(draft.name, RoleInfo())):
-            obstacles = find_obstacles(reads, draft.name, declaration, {})
-            lines += [f"{draft.role.release}: {daemon}: {obstacle.text}" for daemon, obstacle in obstacles]
-    check_routes(reads, drafts, present)
-    return lines
+def check_known_options(connection: Connection, declared: object) -> Iterator[Finding]:
+    """Yield an error if a live node is too old for an option of this `role:` section."""
+    if not isinstance(declared, dict):
+        return
+    backups = declared.get("backups")
+    options = [backup for backup in backups.values() if isinstance(backup, dict)] if isinstance(backups, dict) else []
+    needs = {
+        "to leave volumes out of backups": "no-backup" in declared,
+        "for a backup's `restore`": any("restore" in backup for backup in options),
+        "for a backup without a `schedule`": any("schedule" not in backup for backup in options),
+    }
+    for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
+        if old := nodes_without(connection, Feature.BACKUPS):
+            yield Finding(Severity.ERROR, f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
 
-def require_majority(reads: Connection) -> None:
+def judge_unplaceable(lines: Sequence[str], options: ChangeOptions) -> list[Finding]:
+    """Refuse services that cannot be placed, except in a dry run, or with `--no-follow`: a node may join soon."""
+    if lines and not (options.no_follow or options.dry_run):
+        return [Finding(Severity.ERROR, "\n".join(lines) + " (--no-follow deploys it anyway)")]
+    return [Finding(Severity.WARNING, line) for line in lines]
+
+
+def require_majority(connection: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
-    status: Status = reads.get("/v1/status", Status)
+    status: Status = connection.get("/v1/status", Status)
     if not may_elect(status):
-        reads.wait(has_majority, within_s=math.inf, error=_refusal, needs_leader=False)
+        connection.wait(has_majority, within_s=math.inf, error=_refusal, needs_leader=False)
 
 
 def _refusal(cause: str) -> DeployFailed:
     return DeployFailed(f"nothing was deployed: {cause}")
 
 
-def require_right_to_deploy(reads: Connection, role: str) -> None:
+def require_right_to_deploy(connection: Connection, role: str) -> None:
     """Raise NotAuthorised unless the token may deploy the role. It requests a route that only deployers may read."""
     with contextlib.suppress(Refused):  # an older node lacks the route
-        reads.get(f"/v1/delivery/base/{role}")
-
-
-def _draft(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
-    """Return the release with nothing but its `role:` section. A file inside an image is known only after the build."""
-    declaration = None
-    if role.release is not None and ".vagga" not in Path(role.release).parts:
-        file = directory / role.release
-        if file.exists() and isinstance(read_release(file, "").get("role"), dict):
-            declaration = read_declaration(file)
-    return BuiltRelease(name, role, directory, "", ReleaseSpec(role=declaration))
-
-
-def _check_default_sandbox(reads: Connection, project: Project, native: CompiledProject) -> None:
-    default = fetch_default_sandbox(reads)
-    if native.name in default.own_sandboxes or (sandbox := default.parse_config()) is None:
-        return
-    errors = [
-        explain_finding(project, service, finding)
-        for service, config in native.configs.items()
-        for finding in sandbox_findings(config, sandbox)
-    ]
-    refuse_sandbox_errors(native.name, errors)
+        connection.get(f"/v1/delivery/base/{role}")
 
 
 def find_obstacles(
-    reads: Connection, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
+    connection: Connection, role: str, declaration: Any, volume_hosts: Mapping[str, Collection[str]], *, spare: int = 0
 ) -> Iterator[tuple[str, Obstacle]]:
     """Yield each daemon whose instances can never all be placed, with the reason.
 
     With `spare`, yield instead those that fit, but leave no room for so many more.
     """
-    if not any(daemon and daemon.keys() & _COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
+    if not any(daemon and daemon.keys() & COMPOSE_KEYS for daemon in (declaration.get("daemons") or {}).values()):
         return
+    from manor.deployment.assemble.placement_check import find_obstacle
+
     try:
-        nodes = reads.get("/v1/placement", dict[str, NodeOffer])
-        overrides = manual_counts(schedule_of(reads.get("/v1/schedule")), role)
+        nodes = connection.get("/v1/placement", dict[str, NodeOffer])
+        overrides = manual_counts(schedule_of(connection.get("/v1/schedule")), role)
     except Refused as error:
         if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
             raise
         return
-    unplaced = fetch_role(reads, role).unplaced
+    unplaced = fetch_role(connection, role).unplaced
     for name, daemon in declared_role(declaration, (), ()).daemons.items():
         if name in unplaced:  # as after the loss of a node, which must not keep a fix from the other services
             continue

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from manor.client.connection import Connection
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import fetch_default_sandbox
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import role_routes, routes_of
 from manor.deployment.services import schedule_of
 from manor.features import Feature
@@ -27,21 +28,24 @@ COMPRESS_FORMAT: Final = 3
 PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
 
 
-def check_routes(
+def check_release_routes(
     agent: Client | Connection, releases: Sequence[BuiltRelease], roles: Mapping[str, RoleInfo]
-) -> list[str]:
-    """Return the releases' domains. Raises DeployFailed with every conflict and everything the sandbox forbids."""
+) -> Iterator[Finding]:
+    """Refuse too many ports, routes that conflict, and those that the sandbox forbids."""
     declaring = [release for release in releases if not roles.get(release.name, RoleInfo()).is_in_roles_file]
     wanted = [route for release in declaring for route in routes_of(release)]
-    _check_cluster_ports(agent, {release.name: _count_ports(release) for release in declaring})
-    problems = route_problems(agent, {release.name for release in declaring}, wanted)
-    if problems:
-        raise DeployFailed("\n".join(f"{route.service}: {text}" for route, text in problems.items()))
-    return list(dict.fromkeys(route.domain for route in wanted if route.domain and "*" not in route.domain))
+    counts = {release.name: _count_ports(release) for release in declaring}
+    for name, count in counts.items():
+        if count > PORTS_PER_ROLE_MAX:
+            problem = f"its services and their images have {count} ports, and a project can have {PORTS_PER_ROLE_MAX}"
+            yield Finding(Severity.ERROR, f"{problem}; list fewer, or build the images with a smaller EXPOSE", name)
+    yield from _check_cluster_ports(agent, counts)
+    if problems := route_problems(agent, counts.keys(), wanted):
+        yield Finding(Severity.ERROR, "\n".join(f"{route.service}: {text}" for route, text in problems.items()))
 
 
-def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) -> None:
-    """Raise DeployFailed unless the other roles leave enough node ports for these roles' port counts."""
+def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) -> Iterator[Finding]:
+    """Yield an error unless the other roles leave enough node ports for these roles' port counts."""
     needed = sum(counts.values())
     if not needed:
         return
@@ -55,20 +59,17 @@ def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) 
     free = PORTS_PER_CLUSTER_MAX - sum(len(service.ports) for service in others)
     if needed > free:
         problem = f"the services have {needed} ports, and {free} of the cluster's {PORTS_PER_CLUSTER_MAX} are free"
-        raise DeployFailed(f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
+        yield Finding(Severity.ERROR, f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
 
 
 def _count_ports(release: BuiltRelease) -> int:
-    """Return the number of a role's ports, with those that images expose. Raises DeployFailed if it has too many."""
+    """Return the number of a role's ports, with those that images expose."""
     ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
     for name, daemon in release.spec.declared("daemons").items():
         listen = daemon.get("listen")
         if listen is None:
             listen = release.spec.daemons.get(name, ServiceRecord()).exposed_ports
         ports.update((f"{release.name}/{name}", str(port).removesuffix("/tcp")) for port in listen)
-    if len(ports) > PORTS_PER_ROLE_MAX:
-        problem = f"its services and their images have {len(ports)} ports, and a project can have {PORTS_PER_ROLE_MAX}"
-        raise DeployFailed(f"{release.name}: {problem}; list fewer, or build the images with a smaller EXPOSE")
     return len(ports)
 
 
@@ -117,11 +118,11 @@ def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORM
     return sorted(name for name, report in reports.items() if report.ingress_format < needed)
 
 
-def refuse_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> None:
-    """Raise DeployFailed if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
+def check_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> Iterator[Finding]:
+    """Yield an error if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
     routes = [(str(route), route.service.partition("/")[2]) for route in role_routes(project, role)]
     held = {route: service for route, service in routes if service in orphans}
     for route, service in routes:
         if route in held and service not in orphans:
             problem = f"`{service}` needs {route}, which the removed service `{held[route]}` still has"
-            raise DeployFailed(f"{problem}; deploy with --remove-orphans to move it")
+            yield Finding(Severity.ERROR, f"{problem}; deploy with --remove-orphans to move it")

@@ -1,93 +1,92 @@
-"""Let a release declare its role, and check that the default sandbox allows what it asks for."""
+"""Check that a release may declare its role, and that the default sandbox allows what it asks for."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from manor.client.connection import Connection
-from manor.delivery.progress import Display
+from manor.compose.compiler import explain_finding
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.manifest import FILE
 from manor.deployment.queries import ENABLE, fetch_default_sandbox
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.release import BuiltRelease
 from manor.http.client import Client
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
+from manor.lithos.validation import results
 from manor.lithos.validation.resolve import resolve_instance
-from manor.lithos.validation.results import SourceFile
 from manor.model.responses import RoleInfo
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import resolve_text
 
 
-def declare_role(
-    agent: Client | Connection, release: BuiltRelease, present: RoleInfo, display: Display
-) -> BuiltRelease:
-    """Let the release declare its role, unless the cluster's own scheduler does. Raises DeployFailed."""
-    if not require_declarable(agent, release, present, display.say):
-        return release
-    release = release.with_spec(release.spec.with_role())
-    default = fetch_default_sandbox(agent)
-    if release.name not in default.own_sandboxes and (sandbox := default.parse_config()) is not None:
-        check_sandbox(release, sandbox.for_role(release.name), display)
-    return release
+def is_declarable(agent: Client | Connection, present: RoleInfo) -> bool:
+    """Return whether a role's next release declares it, rather than roles.yaml or a custom scheduler."""
+    return not _is_declared_elsewhere(present) and fetch_default_sandbox(agent).roles_from_releases
 
 
-def require_declarable(
-    agent: Client | Connection,
-    release: BuiltRelease,
-    present: RoleInfo,
-    say: Callable[[str], None] = lambda _: None,
-) -> bool:
-    """Return whether the release will declare its role. Raises DeployFailed if it has to, but may not."""
+def _is_declared_elsewhere(present: RoleInfo) -> bool:
+    is_scheduled = bool(present.version or present.title)  # and not merely left over on some node
+    return is_scheduled and present.declared_by != "release"
+
+
+def check_declarable(agent: Client | Connection, release: BuiltRelease, present: RoleInfo) -> Iterator[Finding]:
+    """Refuse a release that has to declare its role but may not, and say if its declaration is ignored."""
     name = release.name
     declares = release.spec.role is not None
-    is_scheduled = bool(present.version or present.title)  # and not merely left over on some node
-    if is_scheduled and present.declared_by != "release":
+    if _is_declared_elsewhere(present):
         if declares:
-            say(f"{name}: roles.yaml declares this role, so `role:` in {release.role.release} is ignored")
-        return False
-    if not fetch_default_sandbox(agent).roles_from_releases:
-        problem = f"{name}: the cluster runs only what its roles.yaml declares; add it there, or run `{ENABLE}`"
-        if declares:
-            raise DeployFailed(problem)
-        say(problem)  # a custom scheduler may list a role only once it has a release
-        return False
-    if release.sandbox != name:
-        raise DeployFailed(f"{name}: only a role in roles.yaml may use another sandbox; remove `sandbox` from {FILE}")
-    return True
+            notice = f"roles.yaml declares this role, so `role:` in {release.role.release} is ignored"
+            yield Finding(Severity.NOTICE, notice, name)
+    elif not fetch_default_sandbox(agent).roles_from_releases:
+        problem = f"the cluster runs only what its roles.yaml declares; add it there, or run `{ENABLE}`"
+        # A custom scheduler may list a role only once it has a release.
+        yield Finding(Severity.ERROR if declares else Severity.NOTICE, problem, name)
+    elif release.sandbox != name:
+        problem = f"only a role in roles.yaml may use another sandbox; remove `sandbox` from {FILE}"
+        yield Finding(Severity.ERROR, problem, name)
 
 
-def check_sandbox(release: BuiltRelease, sandbox: SandboxConfig, display: Display) -> None:
-    """Apply lithos' own rules here, so that nothing is delivered that the nodes would refuse. Raises DeployFailed."""
+def check_default_sandbox(agent: Client | Connection, release: BuiltRelease) -> Iterator[Finding]:
+    """Apply lithos' own rules here, so that nothing is delivered that the nodes would refuse."""
+    default = fetch_default_sandbox(agent)
+    if release.name in default.own_sandboxes or (sandbox := default.parse_config()) is None:
+        return
     errors = []
+    for name, problem, line in sandbox_problems(release, sandbox.for_role(release.name)):
+        text = line if release.compose is None else explain_finding(release.compose, name, problem)
+        if problem.warning:
+            yield Finding(Severity.WARNING, text)
+        else:
+            errors.append(text)
+    yield from sandbox_refusal(release.name, errors)
+
+
+def sandbox_problems(release: BuiltRelease, sandbox: SandboxConfig) -> Iterator[tuple[str, results.Finding, str]]:
+    """Yield what lithos finds: each time the process, the problem, and a line with its position in the config."""
     for name, entry in _entries(release):
         root = release.root_of(entry.image)
         if root is None:
             continue
         config = release.read_config(root, entry.config)
         instance = InstanceName.parse(f"{release.name}/{'cmd.' if entry.kind == 'Command' else ''}{name}.0")
-        for finding in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
-            if finding.warning and release.explain is not None and finding.path[:1] == ("volumes",):
+        for problem in resolve_instance(instance, entry, sandbox, config.value, root)[1]:
+            if problem.warning and release.compose is not None and problem.path[:1] == ("volumes",):
                 continue  # `volume_notices.py` has said it, before the build
-            line = f"{config.at(*finding.path) if finding.file is SourceFile.CONTAINER else name}: {finding.text}"
-            if release.explain is not None:
-                line = release.explain(name, finding)
-            if finding.warning:
-                display.say(f"warning: {line}")
-            else:
-                errors.append(line)
-    refuse_sandbox_errors(release.name, errors)
+            place = config.at(*problem.path) if problem.file is results.SourceFile.CONTAINER else name
+            yield name, problem, f"{place}: {problem.text}"
 
 
-def refuse_sandbox_errors(name: str, errors: list[str]) -> None:
-    """Raise DeployFailed with the default sandbox's errors, if there are any."""
+def sandbox_refusal(name: str, errors: list[str]) -> Iterator[Finding]:
+    """Yield one finding with the default sandbox's errors, if there are any."""
     lines = "".join(f"\n    {error}" for error in dict.fromkeys(errors))
     if lines:
-        raise DeployFailed(
+        yield Finding(
+            Severity.ERROR,
             f"{name} cannot run in the default sandbox:{lines}\n"
             f"To allow more, an administrator runs `manor sandbox allow {name}`, or "
-            f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{name}.yaml and edits it."
+            f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{name}.yaml and edits it.",
         )
 
 

@@ -14,23 +14,27 @@ from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
 from manor.delivery.project_section import DATA, FileCounts, MountRecord
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
 from manor.model.release import ReleaseSpec
 
 
-def review_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]) -> Iterator[str]:
+def check_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]) -> Iterator[Finding]:
     """Yield the warnings that need no node. `current` is the running release, and `existing` has its volumes."""
     no_longer_shipped = current.shipped_volumes & release.spec.named_volumes
     no_longer_shipped -= {record.volume for record in release.spec.mounts if record.kind == DATA}
     for volume in sorted(no_longer_shipped.intersection(existing)):
-        yield (
-            f"{release.name}: warning: the volume `{volume}` keeps its files and gets no updates from this checkout,"
-            " which mounts it as data"
+        yield Finding(
+            Severity.WARNING,
+            f"the volume `{volume}` keeps its files and gets no updates from this checkout, which mounts it as data",
+            release.name,
         )
     for database in sorted(set(_databases_with_wal(release))):
-        yield (
-            f"{release.name}: warning: {visible(shown_path(database))} is shipped without the changes in its -wal file;"
-            " to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it"
+        yield Finding(
+            Severity.WARNING,
+            f"{visible(shown_path(database))} is shipped without the changes in its -wal file;"
+            " to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it",
+            release.name,
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -12,11 +13,11 @@ from manor.container.accounts import UnknownAccount, find_account
 from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_images import is_up_to_date
-from manor.deployment.release import DeployFailed
+from manor.deployment.findings import Finding, Severity
 
 
-def require_accounts(project: Project, native: CompiledProject, vagga_file: Path) -> None:
-    """Raise DeployFailed if a service names an account that its base image, as built here, lacks."""
+def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) -> Iterator[Finding]:
+    """Yield an error if a service names an account that its base image, as built here, lacks."""
     for name, service in project.spec.services.items():
         if name not in native.images:
             continue
@@ -31,4 +32,4 @@ def require_accounts(project: Project, native: CompiledProject, vagga_file: Path
                 find_account(root, account, in_layers)
             except UnknownAccount as error:
                 if is_up_to_date(native.root, vagga_file, base):  # or else the step that adds it may have failed
-                    raise DeployFailed(f"{project.at('services', name, key)}: {name}: {visible(str(error))}") from None
+                    yield Finding(Severity.ERROR, f"{project.at('services', name, key)}: {name}: {visible(str(error))}")

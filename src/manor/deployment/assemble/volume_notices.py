@@ -12,6 +12,7 @@ from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease, BuiltService
 from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.model.release import ReleaseSpec, ServiceRecord
@@ -19,14 +20,10 @@ from manor.model.release import ReleaseSpec, ServiceRecord
 ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount point -> volume
 
 
-def preview_volumes(
-    project: Project,
-    native: CompiledProject,
-    expected: ExpectedVolumes,
-    current: ReleaseSpec,
-    existing: Collection[str],
-) -> Iterator[str]:
-    """Yield those notices of `describe_volumes` that are known before the build."""
+def check_expected_volumes(
+    project: Project, native: CompiledProject, expected: ExpectedVolumes, existing: Collection[str]
+) -> Iterator[Finding]:
+    """Yield those notices of `check_built_volumes` that are known before the build."""
     for name in filter(expected.__contains__, native.spec.daemons):
         yield from _mount_notices(project, name, expected[name], existing)
 
@@ -38,9 +35,9 @@ def seed_digests(service: BuiltService) -> dict[str, str]:
     return {**record.seeds, **{volume: digest for volume, digest in digests if digest}}
 
 
-def describe_volumes(
+def check_built_volumes(
     project: Project, release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]
-) -> Iterator[str]:
+) -> Iterator[Finding]:
     """Yield the notices about a release whose seeds are recorded. `current` is the running release."""
     yield from _job_notices(project, release)
     for name, daemon, _, config in release.built(release.spec.daemons):
@@ -50,10 +47,12 @@ def describe_volumes(
         before = current.daemons.get(name, ServiceRecord()).seeds
         for path, volume in _seeded_volumes(config):
             if volume in before and volume in daemon.seeds and before[volume] != daemon.seeds[volume]:
-                yield (
-                    f"{project.at('services', name)}: warning: the volume `{volume}` hides files in {path}"
+                yield Finding(
+                    Severity.WARNING,
+                    f"the volume `{volume}` hides files in {path}"
                     f" that the new image of `{name}` has changed; copy them there when the service starts, or mount no"
-                    " volume over them"
+                    " volume over them",
+                    project.at("services", name),
                 )
 
 
@@ -64,47 +63,55 @@ def _seeded_volumes(config: ContainerConfig) -> Iterator[tuple[str, str]]:
             yield path, volume.name
 
 
-def _job_notices(project: Project, release: BuiltRelease) -> Iterator[str]:
+def _job_notices(project: Project, release: BuiltRelease) -> Iterator[Finding]:
     """Yield a warning for each anonymous volume of a scheduled job."""
     declared = release.spec.declared("commands")
     jobs = {name: record for name, record in release.spec.commands.items() if "schedule" in declared.get(name, ())}
     for name, _, _, config in release.built(jobs):
         for path, volume in config.volumes.items():
             if isinstance(volume, DataVolume) and volume.name is None:
-                yield (
-                    f"{project.at('services', name)}: warning: {name}: volume `{path}` is anonymous: its data is lost"
+                yield Finding(
+                    Severity.WARNING,
+                    f"{name}: volume `{path}` is anonymous: its data is lost"
                     f" after each run; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
-                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`"
+                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
+                    project.at("services", name),
                 )
 
 
 def _before_deploy_notices(
     project: Project, release: BuiltRelease, name: str, volumes: Mapping[str, DataVolume]
-) -> Iterator[str]:
+) -> Iterator[Finding]:
     """Yield a warning for each volume that a service only now takes over, and that its command therefore lacks."""
     command = release.spec.commands.get(f"{name}-before-deploy")
     for path, volume in volumes.items():
         if command is not None and volume.adopts and volume.name not in command.named_volumes:
-            yield (
-                f"{project.at('services', name)}: warning: {name}: in this deployment, `before-deploy` does not see"
-                f" the data in {path}; if it needs that, run `manor deploy` once more"
+            yield Finding(
+                Severity.WARNING,
+                f"{name}: in this deployment, `before-deploy` does not see"
+                f" the data in {path}; if it needs that, run `manor deploy` once more",
+                project.at("services", name),
             )
 
 
 def _mount_notices(
     project: Project, name: str, volumes: Mapping[str, DataVolume], existing: Collection[str]
-) -> Iterator[str]:
+) -> Iterator[Finding]:
     at = project.at("services", name)
     for path, volume in volumes.items():
         if volume.name is None:
-            yield (
-                f"{at}: warning: {name}: volume `{path}` is anonymous: its data is lost when the instance is replaced"
-                f" or moved; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume"
+            yield Finding(
+                Severity.WARNING,
+                f"{name}: volume `{path}` is anonymous: its data is lost when the instance is replaced"
+                f" or moved; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume",
+                at,
             )
         elif volume.adopts and volume.name not in existing:
-            yield (
-                f"{at}: {name}: {path} is kept in the volume `{volume.name}`, which ties the service to one node;"
-                f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`"
+            yield Finding(
+                Severity.NOTICE,
+                f"{name}: {path} is kept in the volume `{volume.name}`, which ties the service to one node;"
+                f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
+                at,
             )
 
 

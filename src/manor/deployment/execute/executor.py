@@ -12,15 +12,15 @@ from functools import partial
 from msgspec.structs import replace
 
 from manor.client import changes
-from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_step
 from manor.deployment.execute.rollback import dismiss_rollback, start_rollback
 from manor.deployment.execute.scaling import send_counts, wait_for_images
 from manor.deployment.execute.updates import begin, describe_continuing, permit_empty, restart_service
+from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
+from manor.deployment.plan.review import hazards_of
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep
 from manor.deployment.queries import fetch_roles
-from manor.deployment.question import choose_reaction, confirm_hazards
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
 from manor.http.agent_clock import cluster_time
@@ -98,9 +98,9 @@ def _start_release(session: Session, plan: Plan, step: ReleaseStep, options: Cha
 
 
 def _confirm_leader_hazards(session: Session, project: str, options: ChangeOptions, hazards: list[str]) -> None:
-    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask)
-    lines = [visible(f"{project}: {hazard}") for hazard in hazards]
-    confirm_hazards(lines, reaction, session.note, is_deployment=False)
+    review = Review.of(options, session.note)
+    review.collect(hazards_of(project, hazards))
+    review.confirm()
 
 
 def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:

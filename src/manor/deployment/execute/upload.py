@@ -93,9 +93,9 @@ def _describe_upload(name: str, present: Mapping[str, RoleInfo]) -> str:
 
 def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publish: bool = True) -> None:
     """Send the images, then the release: no scheduler sees a version before its images have arrived."""
-    if release.deliver_images is not None:
+    if release.node_build is not None:
         assert not publish, "`deliver_all` publishes it"
-        return release.deliver_images(release)
+        return release.node_build.deliver(release)
     agent, transport = retry(lambda: open_upload_channel(cluster))
 
     def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, fetch_schedule
+from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
-from manor.client.wait import QUIET_S, DeadlineExceeded, Outcome, Say, WaitFailed, retry, to_stderr
+from manor.client.wait import QUIET_S, DeadlineExceeded, WaitFailed, retry
 from manor.config.errors import ManorError, visible
 from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.rollback import report_abandoned_jobs, report_rollback
@@ -28,13 +28,13 @@ from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
 
 
-def verify(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
+def verify_goals(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
     """Wait until the goals hold. Raises ManorError if one does not."""
     _follow_releases(session, goals)
     _check_verdicts(session, goals, wait=wait_for_verdict)
     _check_replication(session, [goal.project for goal in goals if goal.replication])
     for goal in goals:
-        services = list(settled_services(session.connection.agent, goal, session.note))
+        services = wait_for_services(session, goal, ServicesSettled(goal.project, goal.counts, goal.ready))
         if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
             refuse_cut_off_nodes(session.connection.agent, goal.project, stopped, session.is_running)
         for service in services:
@@ -63,7 +63,7 @@ def verify_services(
         for project, names in by_project.items()
     ]
     try:
-        verify(Session(Connection(agent), CallbackDisplay(say)), goals)
+        verify_goals(Session(Connection(agent), CallbackDisplay(say)), goals)
     except DeployFailed as error:
         raise DeployFailed(f"{done}; {error}") from error
 
@@ -130,24 +130,16 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
         session.display.say(line)
 
 
-def settled_services(agent: Client, goal: Goal, say: Say = to_stderr) -> Iterable[ServiceStatus]:
-    """Wait for the goal's services, and return those of `counts`. Raises ManorError."""
+def wait_for_services(session: Session, goal: Goal, settled: ServicesSettled) -> list[ServiceStatus]:
+    """Wait until the goal's services have settled, and return those of `counts`. Raises ManorError."""
     if not goal.counts and not goal.ready:
         return []
-    settled = ServicesSettled(goal.project, goal.counts, goal.ready)
-
-    def check(snapshot: ClusterSnapshot) -> Outcome[list[ServiceStatus]]:
-        if goal.kill is not None and goal.project in snapshot.view.projects:
-            for name in goal.counts:
-                goal.kill(snapshot.view, name)
-        return settled(snapshot)
-
     try:
-        return Connection(agent, say).wait(check, within_s=SETTLES_WITHIN_S, quiet_s=STAYS_UP_S + QUIET_S)
+        return session.connection.wait(settled, within_s=SETTLES_WITHIN_S, quiet_s=STAYS_UP_S + QUIET_S)
     except WaitFailed as error:
         if settled.culprit is None:
             raise
-        raise ManorError(_describe_unsettled(agent, goal, settled.culprit, error)) from error
+        raise ManorError(_describe_unsettled(session.connection.agent, goal, settled.culprit, error)) from error
 
 
 def _describe_unsettled(agent: Client, goal: Goal, service: ServiceStatus, error: WaitFailed) -> str:

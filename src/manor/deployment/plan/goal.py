@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from msgspec import Struct
 
-from manor.deployment.services import ClusterView
 from manor.model.ingress.routes import Route
 
 DATA_IN_PLACE: Final = "the data is in place"
@@ -24,7 +23,7 @@ class Goal(Struct, frozen=True, kw_only=True):
     watch_s: float | None = None  # how long to observe it, if it is the first
     replication: bool = False  # the volumes must be replicated as declared
     counts: Mapping[str, int | None] = {}  # set by hand; None is the file's count
-    kill: Callable[[ClusterView, str], None] | None = None  # called for a service of `counts` until it has stopped
+    kill: bool = False  # the services of `counts` are reported as killed, not as stopped
     ready: Collection[str] = ()  # other services that must be ready
     done: str = DATA_IN_PLACE  # what has succeeded, even if they are not
     routes: Sequence[Route] | None = None  # to check and list; None: those that the schedule has for `served`

@@ -5,7 +5,7 @@ The planner is imported on demand, because imports are most of a deployment with
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from msgspec import structs
@@ -36,7 +36,7 @@ class Change:
     role: RoleInfo = field(default_factory=RoleInfo)  # for a deployment or rollback
     built: BuiltRelease | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # services that must be ready and serve afterwards, even if no step changes them
-    kill: Callable[[ClusterView, str], None] | None = None  # see `Goal`
+    kill: bool = False  # see `Goal`
 
     def __post_init__(self) -> None:
         if isinstance(self.role, Mapping):  # released callers pass a document

@@ -4,31 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from manor.client.connection import Connection
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
+from manor.deployment.findings import Finding, Review, Severity
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.release_diff import describe_uploads
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Plan
-from manor.deployment.question import OnHazard, choose_reaction, confirm_hazards
-from manor.deployment.services import manual_counts
+from manor.deployment.queries import fetch_roles
+from manor.deployment.release import BuiltRelease
+from manor.deployment.services import manual_counts, schedule_of
 from manor.deployment.session import Session
 from manor.http.client import Client
 from manor.model.schedule_parts import Schedule
 
 
-def review_plans(
-    session: Session,
-    changes: Sequence[Change],
-    plans: Sequence[Plan],
-    options: ChangeOptions,
-    unconfirmed: Sequence[str],
+def present_plans(
+    session: Session, changes: Sequence[Change], plans: Sequence[Plan], options: ChangeOptions, review: Review
 ) -> None:
     """Print the hazards, and the steps in a dry run or before a question. Raises DeployFailed unless they may run."""
     changes_something = not all(plan.is_empty for plan in plans)
-    reaction = choose_reaction(strict=options.strict, may_ask=options.may_ask and changes_something)
-    hazards = [visible(f"{plan.project}: {hazard.message}") for plan in plans for hazard in plan.hazards]
-    hazards = [*unconfirmed, *hazards]
+    for plan in plans:
+        review.collect(hazards_of(plan.project, [hazard.message for hazard in plan.hazards]))
     for change, plan in zip(changes, plans, strict=True):
         if plan.is_empty and change.wanted.rollback_to is not None:
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
@@ -36,13 +34,17 @@ def review_plans(
             _show_schema_change(session, plan.project, change.wanted.rollback_to)
     if options.dry_run:
         end_rows(session.display)
-    if options.dry_run or (hazards and reaction is OnHazard.ASK):
+    if options.dry_run or (review.unconfirmed and review.asks and changes_something):
         for line in _describe(session.connection.agent, changes, plans):
             session.display.say(line)
     for change, plan in zip(changes, plans, strict=True):
         if plan.guarantees:
             _show_guarantees(session, change, plan, always=options.dry_run)
-    confirm_hazards(hazards, reaction, session.note, is_deployment=any(change.built for change in changes))
+    review.confirm(may_ask=changes_something)
+
+
+def hazards_of(project: str, messages: Sequence[str]) -> list[Finding]:
+    return [Finding(Severity.HAZARD, visible(f"{project}: {message}")) for message in messages]
 
 
 def _show_schema_change(session: Session, project: str, target: str) -> None:
@@ -69,16 +71,29 @@ def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -
         yield from (f"{plan.project}: {line}" for line in plan.describe())
 
 
-def describe_manual_counts(
+def check_overrides(connection: Connection, releases: Sequence[BuiltRelease]) -> Iterator[Finding]:
+    """Warn of the manual settings that will outlast these releases' deployment."""
+    roles = fetch_roles(connection)
+    for release in releases:
+        if release.name in roles:
+            schedule = schedule_of(connection.get("/v1/schedule"))
+            yield from check_manual_counts(
+                schedule, release.name, set(release.spec.daemons), set(release.spec.commands)
+            )
+
+
+def check_manual_counts(
     schedule: Schedule, project: str, services: set[str], jobs: set[str] | None = None
-) -> Iterator[str]:
+) -> Iterator[Finding]:
     """Yield a warning for each count that was set by hand, and so overrides the file, and for each paused schedule."""
     for service, override in manual_counts(schedule, project).items():
         if service in services:
             by = f"by {override.by}" if override.by else "by hand"
             what = f"was scaled to {override.count} {by}" if override.count else f"was stopped {by}"
             undo = f"manor scale -p {project} {service}=auto"
-            yield f"warning: {service} {what}, which overrides the file; `{undo}` returns to the file's count"
+            yield Finding(
+                Severity.WARNING, f"{service} {what}, which overrides the file; `{undo}` returns to the file's count"
+            )
     state = schedule.state_of(project)
     if state is None:
         return
@@ -87,4 +102,6 @@ def describe_manual_counts(
             continue
         scheduled = schedule.role(project).jobs.get(job)
         if state.pause_of(job) and scheduled is not None and scheduled.schedule:
-            yield f"warning: the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"
+            yield Finding(
+                Severity.WARNING, f"the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"
+            )

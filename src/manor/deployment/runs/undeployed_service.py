@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
+from manor.client.connection import Connection
 from manor.delivery.progress import Display
 from manor.delivery.source import find_source
 from manor.deployment.assemble.build_images import build, needs_node
-from manor.deployment.assemble.compose_project import ComposeDeployment
-from manor.deployment.assemble.directory_lock import lock_generated_files
+from manor.deployment.assemble.compilation import (
+    Compilation,
+    ComposeSource,
+)
+from manor.deployment.assemble.compose_project import (
+    ComposeProject,
+)
 from manor.deployment.assemble.node_build import open_node_build
 from manor.deployment.execute.upload import deliver
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease
+from manor.deployment.session import Session
 from manor.http.client import Client
 from manor.lithos.formats.container_file import read_container
 from manor.model.release import ReleaseSpec
@@ -23,20 +31,15 @@ from manor.provision.clusters import Cluster
 CONFIG = "/config/service.yaml"
 
 
-def deliver_service(
-    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
-) -> Setup:
+def deliver_undeployed(cluster: Cluster, agent: Client, source: ComposeSource, service: str, display: Display) -> Setup:
     """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
-    with lock_generated_files(compose.root, display):
-        return _build_and_deliver(cluster, agent, compose, service, display)
+    with ExitStack() as workspace:
+        compiled = ComposeProject(source).compile(Session(Connection(agent), display), Review(display.say), workspace)
+        return _build_and_deliver(cluster, agent, compiled, service, display)
 
 
-def _build_and_deliver(
-    cluster: Cluster, agent: Client, compose: ComposeDeployment, service: str, display: Display
-) -> Setup:
-    role = fetch_role(agent, compose.name)
-    container = compose.prepare(agent, role, role.destination, display).images[service]
-    assert compose.native is not None
+def _build_and_deliver(cluster: Cluster, agent: Client, compose: Compilation, service: str, display: Display) -> Setup:
+    container = compose.native.images[service]
     if needs_node(compose.native.containers):
         with open_node_build(agent, compose, display) as on_node:
             built = on_node.build(ProjectRole(image=container, images={service: container}), refresh=False)
@@ -52,6 +55,6 @@ def _build_and_deliver(
     return Setup(image=release.image_name, config=CONFIG, volumes=volumes, shipped_volumes=shipped)
 
 
-def _release(compose: ComposeDeployment, container: str, image: Path) -> BuiltRelease:
+def _release(compose: Compilation, container: str, image: Path) -> BuiltRelease:
     image_name = find_source(image).name or image.name
     return BuiltRelease(compose.name, ProjectRole(image=container), image, image_name, ReleaseSpec())

@@ -1,4 +1,4 @@
-"""The released `deploy_compose`, whose caller may edit the release."""
+"""The released `deploy_project` and `deploy_compose`, whose caller may edit the release."""
 
 from __future__ import annotations
 
@@ -6,11 +6,35 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 
-from manor.cli.projects.deploy import deploy_project
+from manor.cli.projects.deploy import run_compose, select_compose
 from manor.compatibility.retired.deployment.released_types import Release
 from manor.delivery.progress import Display
+from manor.deployment.assemble.compilation import (
+    Compilation,
+)
+from manor.deployment.assemble.compose_project import ComposeProject
+from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import BuiltRelease
+from manor.deployment.session import Session
+
+
+def deploy_project(
+    options: DeployOptions,
+    cluster_name: str | None,
+    display: Display,
+    lock: ExitStack,
+    adjust: Callable[[BuiltRelease], BuiltRelease] = lambda release: release,
+) -> str | None:
+    class Adjusted(ComposeProject, frozen=True):
+        def build(
+            self, session: Session, compiled: Compilation, review: Review, workspace: ExitStack
+        ) -> list[BuiltRelease]:
+            workspace.callback(lock.close)
+            return [adjust(release) for release in super().build(session, compiled, review, workspace)]
+
+    source = select_compose(DeployOptions.of(options))
+    return run_compose(Adjusted(source), cluster_name, display).get(source.name)
 
 
 def deploy_compose(
@@ -27,7 +51,7 @@ def deploy_compose(
         adjust(edited[0])
         return replace(release, spec=edited[0].spec)
 
-    version = deploy_project(DeployOptions.of(options), cluster_name, display, lock, edit)
+    version = deploy_project(options, cluster_name, display, lock, edit)
     if version is not None:
         edited[0].version = version
     return 0

@@ -15,11 +15,11 @@ from manor.client.snapshot import ClusterView
 from manor.client.timeouts import REPORTED_WITHIN_S
 from manor.client.wait import Waiting, now
 from manor.compatibility.retired.deployment.assembly import FORMAT_KEY, built_daemons
+from manor.compatibility.retired.deployment.callbacks import apply_changes, settled_services, verify
 from manor.compatibility.retired.release_readers import Version
 from manor.delivery.progress import Display
-from manor.deployment.change import apply_changes
 from manor.deployment.execute.scaling import send_counts
-from manor.deployment.execute.verifier import settled_services, verify, verify_services
+from manor.deployment.execute.verifier import verify_services
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.goal import Goal
 from manor.deployment.plan.planner import make_plan

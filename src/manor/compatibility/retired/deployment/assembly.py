@@ -10,6 +10,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
+from manor.compatibility.retired.deployment.checks import describe_volumes, fit_updates
 from manor.compatibility.retired.release_passes import limit_databases, record_seeds
 from manor.compose.mounts import external_volumes
 from manor.compose.parser.model import Project
@@ -17,8 +18,6 @@ from manor.compose.records import hostname_record, image_source
 from manor.compose.spec import ProjectSpec
 from manor.delivery.project_section import MountRecord
 from manor.deployment.assemble.from_images import find_volume_mounts
-from manor.deployment.assemble.overlap_room import fit_updates
-from manor.deployment.assemble.volume_notices import describe_volumes
 from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.container import ContainerConfig
 from manor.model.release import ReleaseSpec

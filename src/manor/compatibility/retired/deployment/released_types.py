@@ -10,12 +10,13 @@ import dataclasses
 import functools
 import inspect
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from manor.compatibility.retired import release_readers
+from manor.compatibility.retired.deployment import forms
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.documents import convert_leniently
@@ -41,9 +42,12 @@ class Release:
     deliver_images: Any = None
     hazards: tuple[str, ...] = ()
     has_new_needs: bool = False
+    orphans: Sequence[str] = ()
     _sources: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
 
+    compose = property(lambda self: self.explain)
+    node_build = property(lambda self: forms.as_node_build(self.deliver_images))
     sandbox = BuiltRelease.sandbox
     source_of = BuiltRelease.source_of
     layers = BuiltRelease.layers
@@ -60,6 +64,8 @@ class Release:
         if not isinstance(release, BuiltRelease):
             return release
         fields = {field.name: getattr(release, field.name) for field in dataclasses.fields(release)}
+        del fields["compose"], fields["node_build"]
+        fields.update(explain=forms.explain_of(release), deliver_images=forms.deliver_images.__get__(release))
         return cls(metadata=copy.deepcopy(fields.pop("spec").document), **fields)
 
     @property

@@ -2,45 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from manor.config.errors import ManorError, visible
+from manor.deployment.findings import Finding, Severity
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
-from manor.deployment.release import DeployFailed
+from manor.deployment.services import choose_instances
 from manor.deployment.session import Session
 
 
-def check_passwords(session: Session, changes: Sequence[Change], options: ChangeOptions) -> list[str]:
-    """Return a hazard for each database that may refuse its new logins. Raises DeployFailed if one certainly does."""
-    hazards = []
+def check_logins(session: Session, changes: Sequence[Change], options: ChangeOptions) -> Iterator[Finding]:
+    """Yield a hazard for each database that may refuse its new logins, and an error if one certainly does."""
     for change in changes:
         if not change.wanted.release:
             continue
         for service, variables in find_login_changes(change.state, change.wanted.release):
-            if service not in options.allow_empty and (doubt := _try_logins(session, change, service, variables)):
-                hazards.append(
-                    visible(
-                        f"{change.state.name}: the login variables of `{service}` change, but its database keeps its"
-                        f" passwords, and {doubt}; unless you set them there, its clients are locked out"
-                    )
-                )
-    return hazards
+            if service not in options.allow_empty and (finding := _try_logins(session, change, service, variables)):
+                yield finding
 
 
-def _try_logins(session: Session, change: Change, service: str, variables: Mapping[str, str]) -> str:
-    """Return a doubt that the database accepts the logins, or nothing. Raises DeployFailed."""
+def _try_logins(session: Session, change: Change, service: str, variables: Mapping[str, str]) -> Finding | None:
     from manor.backup.model import LoginTrial
     from manor.backup.protocol import Request
-    from manor.cli.services.exec import choose_instances
     from manor.volume_operations.access import VolumeAccess
     from manor.volume_operations.backup_nodes import BackupNodes
 
     assert session.cluster is not None
     state = change.state
     if state.version is None or not state.instances.get(service):
-        return "is not running, so manor cannot try the new ones"
+        return _doubt(change, service, "is not running, so manor cannot try the new ones")
     access = VolumeAccess(session.cluster, session.connection.agent, session.note)
     try:
         nodes = session.connection.get("/v1/nodes?brief=1")
@@ -48,14 +40,22 @@ def _try_logins(session: Session, change: Change, service: str, variables: Mappi
         trial = LoginTrial(sandbox=state.sandbox, instances=instances, variables=variables)
         refused = BackupNodes(access).call(node, Request(operation="try-logins", trial=trial)).refused
     except ManorError as error:
-        return f"manor cannot try the new ones ({error})"
+        return _doubt(change, service, f"manor cannot try the new ones ({error})")
     if not refused.wanted:
-        return ""
+        return None
     # Only a working login proves that the password is the cause, and that the change would break something.
     if len(refused.wanted) <= len(refused.present):
-        return f"accepts neither the present nor the new one of `{refused.wanted[0]}`"
+        return _doubt(change, service, f"accepts neither the present nor the new one of `{refused.wanted[0]}`")
     logins = [login for login in refused.wanted if login not in refused.present] or refused.wanted
-    raise DeployFailed(visible(_describe_refusal(change, service, logins, is_postgres=refused.is_postgres)))
+    return Finding(Severity.ERROR, visible(_describe_refusal(change, service, logins, is_postgres=refused.is_postgres)))
+
+
+def _doubt(change: Change, service: str, cause: str) -> Finding:
+    message = (
+        f"{change.state.name}: the login variables of `{service}` change, but its database keeps its"
+        f" passwords, and {cause}; unless you set them there, its clients are locked out"
+    )
+    return Finding(Severity.HAZARD, visible(message))
 
 
 def _describe_refusal(change: Change, service: str, logins: Sequence[str], *, is_postgres: bool) -> str:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from manor.backup.protocol import Request
 from manor.config.errors import ManorError
+from manor.deployment.findings import Finding, Severity
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
 
 
-def require_backups(transfer: VolumeAccess, roles: Iterable[str]) -> None:
-    """Raise ManorError if a volume's node cannot be reached as root, or takes no backups."""
+def check_backups(transfer: VolumeAccess, roles: Iterable[str]) -> Iterator[Finding]:
+    """Yield an error if a volume's node takes no backups. Raises ManorError if it cannot be reached as root."""
     excluded = transfer.schedule().excluded_volumes
     for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
         if not BackupNodes(transfer).call(host, Request(operation="status")).id:
-            raise ManorError(f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`")
+            yield Finding(
+                Severity.ERROR, f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`"
+            )
 
 
 def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:

@@ -1,0 +1,28 @@
+"""Released forms of a deployment's options, and the two callbacks that a `BuiltRelease` had."""
+
+from __future__ import annotations
+
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+from manor.compose.compiler import explain_finding
+from manor.deployment.options import DeployOptions
+
+
+def as_options(given: object) -> DeployOptions:
+    return given if isinstance(given, DeployOptions) else DeployOptions.of(given)
+
+
+def as_node_build(given: Any) -> Any:
+    return SimpleNamespace(deliver=given) if callable(given) else given
+
+
+def explain_of(release: Any) -> Any:
+    """Return a release's `explain`. One that a caller has passed is in `compose`, where only retired checks see it."""
+    given = release.compose
+    return given if given is None or callable(given) else partial(explain_finding, given)
+
+
+explain = property(explain_of)
+deliver_images = property(lambda release: release.node_build and release.node_build.deliver)

@@ -1,0 +1,40 @@
+"""Check built releases against the cluster, and fit them to it. Someone else may have deployed during the build."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from manor.client.connection import Connection
+from manor.deployment.assemble.executables import check_executables
+from manor.deployment.assemble.overlap_room import find_crowded_updates
+from manor.deployment.assemble.preflight import check_known_options
+from manor.deployment.assemble.route_check import check_release_routes
+from manor.deployment.assemble.sandbox_check import check_declarable, check_default_sandbox, is_declarable
+from manor.deployment.findings import Review
+from manor.deployment.queries import fetch_role, fetch_roles
+from manor.deployment.release import BuiltRelease
+
+
+def admit_releases(connection: Connection, built: Sequence[BuiltRelease], review: Review) -> list[BuiltRelease]:
+    """Return the releases as they will be published. Raises ManorError."""
+    releases = [_admit(connection, release, review) for release in built]
+    review.report(check_release_routes(connection, releases, fetch_roles(connection)))
+    return releases
+
+
+def _admit(connection: Connection, release: BuiltRelease, review: Review) -> BuiltRelease:
+    if release.compose is not None and release.node_build is None:
+        review.report(check_executables(release.compose, release))
+    review.report(check_known_options(connection, release.spec.role))
+
+    present = fetch_role(connection, release.name)
+    review.report(check_declarable(connection, release, present))
+    if is_declarable(connection, present):
+        release = release.with_spec(release.spec.with_role())
+        review.report(check_default_sandbox(connection, release))
+
+    crowded = find_crowded_updates(connection, release, present)
+    review.report(crowded.values())
+    for service in crowded:
+        release = release.with_spec(release.spec.with_update_order(service, "stop-first"))
+    return release

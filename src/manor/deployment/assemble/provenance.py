@@ -1,0 +1,114 @@
+"""Find the likely mistakes in a deployment's source, by the rules of `source_hazards.py`, and record its origin."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
+from manor.delivery.origin import ORIGIN, Origin
+from manor.deployment.assemble import source_hazards
+from manor.deployment.assemble.checkout import commits_apart, read_origin
+from manor.deployment.findings import Finding, Severity
+from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
+from manor.deployment.release import BuiltRelease
+
+
+class Provenance(Struct, frozen=True, kw_only=True):
+    """Where a deployment comes from, and where the earlier ones came from."""
+
+    directory: Path
+    origin: Origin
+    # The origins by role and version. A role has None if the node is too old to record them.
+    deployed: Mapping[str, Mapping[str, Origin | None] | None]
+    # The named volumes of a Compose project. Those of a native role are known only after the build.
+    volumes: Collection[str] = ()
+    # Whether the command line names the project, as for a second environment.
+    is_named: bool = False
+
+
+def fetch_provenance(
+    connection: Connection, directory: Path, roles: Iterable[str], env_files: Iterable[Path] = ()
+) -> Provenance:
+    files = [os.path.relpath(file, directory) for file in env_files]
+    origin = replace(read_origin(directory), env_files=[] if files == [".env"] else files, holds_connections=True)
+    deployed = {name: fetch_origins(connection, name) for name in roles}
+    return Provenance(directory=directory, origin=origin, deployed=deployed)
+
+
+def record_origin(release: BuiltRelease, provenance: Provenance) -> BuiltRelease:
+    """Return the release with its origin, unless an older node would count that as a change, or the key is taken."""
+    if provenance.deployed.get(release.name) is None or ORIGIN in release.spec.decoded_from:
+        return release
+    return release.with_spec(replace(release.spec, origin=provenance.origin))
+
+
+def check_provenance(connection: Connection, provenance: Provenance, *, strict: bool) -> Iterator[Finding]:
+    """Find another project of the same name, a stale checkout, other env files, and a renamed project."""
+    for name in provenance.deployed:
+        yield from _check_checkout(connection, provenance, name, strict=strict)
+        if not provenance.is_named and (renamed := _describe_rename(connection, provenance, name)):
+            yield Finding(Severity.HAZARD, renamed)
+
+
+def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
+    role = fetch_role(connection, name)
+    running = role.destination
+    # A removed project still counts if it has volumes, because they outlive it.
+    removed = role.newest_version if provenance.volumes else None
+    theirs = (provenance.deployed[name] or {}).get(running or removed or "")
+    if theirs is None:
+        return
+    ours = provenance.origin
+    distance = commits_apart(provenance.directory, theirs.commit)
+    hazard = source_hazards.name_taken(name, ours, theirs, distance)
+    if hazard is None and running:
+        hazard = source_hazards.stale_checkout(name, ours, theirs, distance)
+    if hazard is not None:
+        yield Finding(Severity.HAZARD, hazard)
+    if running and (changed := source_hazards.env_files_changed(name, ours, theirs)):
+        # `--strict` lets this pass, because a pipeline may use a new temporary file each time.
+        yield Finding(Severity.WARNING if strict else Severity.HAZARD, changed)
+
+
+def _describe_rename(connection: Connection, provenance: Provenance, name: str) -> str | None:
+    """Return a hazard if the project's current data is in the volumes that it had under another name."""
+    if not provenance.volumes or fetch_role(connection, name).destination:
+        return None
+    pins = fetch_schedule(connection).pins
+    for other, role in fetch_roles(connection).items():
+        pinned = [key.partition("/")[2] for key in pins if key.startswith(f"{other}/")]
+        left_behind = sorted({*role.volumes, *pinned})
+        if other == name or not left_behind:
+            continue
+        theirs = _last_origin(connection, other)
+        if theirs is None or not _has_same_source(provenance, other, theirs):
+            continue
+        is_same_file = theirs.compose_file is not None and theirs.compose_file == provenance.origin.compose_file
+        if not is_same_file and set(provenance.volumes).isdisjoint(left_behind):
+            continue
+        if role.destination:
+            return source_hazards.project_renamed(name, other, left_behind)
+        ours = _last_origin(connection, name)
+        if ours is None or ours.deployed_at < theirs.deployed_at:
+            return source_hazards.removed_project_renamed(name, other, left_behind)
+    return None
+
+
+def _last_origin(connection: Connection, name: str) -> Origin | None:
+    """Return the origin of a project's running release, or of its newest one if it is removed."""
+    role = fetch_role(connection, name)
+    version = role.destination or role.newest_version or ""
+    return (fetch_origins(connection, name) or {}).get(version)
+
+
+def _has_same_source(provenance: Provenance, other: str, theirs: Origin) -> bool:
+    """Return whether `other` came from this source. Without git, the files that its deployment left here tell."""
+    if theirs.commit is None:
+        return (provenance.directory / ".vagga/.compose" / other).is_dir()
+    return source_hazards.is_same_project(provenance.origin, theirs, None)

@@ -1,0 +1,106 @@
+"""A deployment, from a loaded project to a verified rollout. Compose and native projects take the same steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from typing import Protocol, TypeVar
+
+from manor.client.connection import Connection
+from manor.delivery.names import check_role_version
+from manor.deployment.assemble.admission import admit_releases
+from manor.deployment.assemble.provenance import Provenance, check_provenance, record_origin
+from manor.deployment.change import confirm_plans, execute_plans, new_versions, verify_plans, warning_of_disruptions
+from manor.deployment.execute.executor import deliver_releases
+from manor.deployment.findings import Finding, Review
+from manor.deployment.options import DeployOptions
+from manor.deployment.plan.requests import Change, deployment_of, make_plans
+from manor.deployment.plan.review import check_overrides
+from manor.deployment.queries import fetch_role
+from manor.deployment.release import BuiltRelease
+from manor.deployment.session import Session
+
+Compiled = TypeVar("Compiled")
+
+
+def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, options: DeployOptions) -> dict[str, str]:
+    """Deploy a project, and return the new versions by role. Raises ManorError."""
+    connection = session.connection
+    review = Review.of(options, session.note, is_deployment=True)
+
+    # The workspace holds the lock on the generated files, and a build on a node, until the images are delivered.
+    with ExitStack() as workspace:
+        # Compile, and refuse at once what needs no images to tell, because a build may take minutes.
+        compiled = project.compile(session, review, workspace)
+        for name in project.names:
+            check_role_version(name, options.version or "v1")
+        if options.backup and not options.dry_run:
+            review.report(data.check_backups(project.names))
+        review.report(project.check(connection, compiled))
+        provenance = project.provenance(connection, compiled)
+        review.report(check_provenance(connection, provenance, strict=options.strict))
+
+        # Build, also in a dry run: only the images tell which services would change.
+        built = project.build(session, compiled, review, workspace)
+        releases = [record_origin(release, provenance) for release in built]
+
+        # Check the releases against the cluster as it is after the build.
+        releases = admit_releases(connection, releases, review)
+        review.report(check_overrides(connection, releases))
+
+        # Plan.
+        changes = [_compare(connection, release, options) for release in releases]
+        review.collect(data.check_logins(changes))
+        plans = make_plans(connection, changes, options)
+
+        # Confirm. Nothing has changed so far.
+        confirm_plans(session, changes, plans, options, review)
+        if options.dry_run:
+            return {}
+
+        # Execute.
+        if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
+            data.back_up(changing)
+        plans = deliver_releases(session, plans, options.version)
+
+    with warning_of_disruptions(session, plans):
+        execute_plans(session, plans, options)
+
+        # Verify.
+        verify_plans(session, changes, plans, options)
+    return new_versions(plans)
+
+
+def _compare(connection: Connection, release: BuiltRelease, options: DeployOptions) -> Change:
+    role = fetch_role(connection, release.name)
+    return deployment_of(connection, release, role, release.orphans, dry_run=options.dry_run)
+
+
+class Deployable(Protocol[Compiled]):
+    """The steps that differ between `assemble/compose_project.py` and `assemble/native_project.py`."""
+
+    @property
+    def names(self) -> list[str]:
+        """The roles to deploy."""
+
+    def compile(self, session: Session, review: Review, workspace: ExitStack) -> Compiled:
+        """Return what is known of the releases before their images exist."""
+
+    def check(self, connection: Connection, compiled: Compiled) -> Iterable[Finding]:
+        """Find what the cluster would refuse after the build, or could never run."""
+
+    def provenance(self, connection: Connection, compiled: Compiled) -> Provenance:
+        """Return where the project comes from, and where its deployed releases came from."""
+
+    def build(self, session: Session, compiled: Compiled, review: Review, workspace: ExitStack) -> list[BuiltRelease]:
+        """Build the images, and return a release for each role."""
+
+
+class DataAccess(Protocol):
+    """The steps that need root on the volumes' nodes. The layer above has them: `volume_operations/project_data.py`."""
+
+    def check_backups(self, roles: Sequence[str]) -> Iterable[Finding]: ...
+
+    def check_logins(self, changes: Sequence[Change]) -> Iterable[Finding]: ...
+
+    def back_up(self, roles: Sequence[str]) -> None: ...
