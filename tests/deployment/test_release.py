@@ -4,13 +4,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.cli.project import ProjectRole
 from manor.client.push import encode_release
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.findings import Review
+from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT

@@ -16,8 +16,7 @@ from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
-from manor.deployment.manifest import FILE as FILE
-from manor.deployment.manifest import ProjectRole as ProjectRole
+from manor.deployment.manifest import FILE, ProjectRole
 from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule
 

@@ -11,8 +11,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
-from manor.backup.history import THIS_CLUSTER as THIS_CLUSTER
-from manor.backup.history import short_id as short_id
 from manor.backup.model import STORED, BackupFailed, BackupSnapshot
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_plan import is_selected

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from manor.cli.clusters import DEFAULT
 from manor.cli.habits import PULL_POLICIES
-from manor.cli.project import FILE, NoProject, choose_cluster, find_project, wanted_roles
+from manor.cli.project import NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
 from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
@@ -34,6 +34,7 @@ from manor.deployment.assemble.compose_project import (
     ComposeProject,
 )
 from manor.deployment.findings import Review
+from manor.deployment.manifest import FILE
 from manor.deployment.options import DeployOptions
 from manor.deployment.session import Session
 from manor.vagga.builder_choice import add_builder_option

@@ -7,6 +7,8 @@ CHANGES = Changes(
         "volume_operations.access:POLL_S": "client.wait:EVERY_S",
         "volume_operations.access:STOP_WITHIN_S": "client.timeouts:SETTLES_WITHIN_S",
         "volume_operations.backup_first:require_backups": "compatibility.retired.deployment.checks:require_backups",
+        "volume_operations.backup_nodes:THIS_CLUSTER": "backup.history:THIS_CLUSTER",
+        "volume_operations.backup_nodes:short_id": "backup.history:short_id",
         "volume_operations.password_check:check_passwords": "compatibility.retired.deployment.callbacks:check_passwords",
         "volume_operations.remove:RETRY_EVERY_S": "client.timeouts:SLOW_POLL_S",
         "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
