@@ -13,7 +13,7 @@ from manor.model.cron import last_due, next_due
 from manor.volumes.pin import VolumePin
 
 RETRY_AFTER_MS: Final = 3_600_000
-DATABASES_AWAITED_MS: Final = 600_000
+_DATABASES_AWAITED_MS: Final = 600_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ def find_due_backup(key: str, facts: Facts) -> DueBackup | None:
     if not (is_scheduled or is_overtaken):
         return None
     due_since = next_due(facts.schedule, "UTC", status.last_attempt or status.since) or facts.now
-    may_wait = due_since <= facts.now and not has_passed(DATABASES_AWAITED_MS, due_since, facts.now)
+    may_wait = due_since <= facts.now and not has_passed(_DATABASES_AWAITED_MS, due_since, facts.now)
     if may_wait and any(_is_coming(database, set_id, facts) for database in databases):
         return None
     return DueBackup(set_id=set_id, followed=followed)

@@ -13,7 +13,7 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-SEGMENT_BYTES: Final = 4_096  # copied of each
+_SEGMENT_BYTES: Final = 4_096  # copied of each
 
 _ETH_P_IP: Final = 0x0800
 _SO_ATTACH_FILTER: Final = 26
@@ -50,7 +50,7 @@ def read_segments(tap: socket.socket, count_max: int) -> Iterator[Segment]:
     """Yield the segments that have arrived."""
     for _ in range(count_max):
         try:
-            packet = tap.recv(SEGMENT_BYTES)
+            packet = tap.recv(_SEGMENT_BYTES)
         except BlockingIOError:
             return
         tcp = packet[4 * (packet[0] & 15) :]
@@ -72,7 +72,7 @@ def _attach(tap: socket.socket, program: list[bytes]) -> None:
 
 def _program(start: int) -> Iterator[bytes]:
     """Yield the filter. A load beyond the end of a packet drops it."""
-    keep, drop = _instruction(_RETURN, SEGMENT_BYTES), _instruction(_RETURN, 0)
+    keep, drop = _instruction(_RETURN, _SEGMENT_BYTES), _instruction(_RETURN, 0)
     yield _instruction(_LOAD_BYTE, 9)
     yield _instruction(_IF_EQUAL, socket.IPPROTO_TCP, then_skip=1)
     yield drop

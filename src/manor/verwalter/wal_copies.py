@@ -27,8 +27,8 @@ from manor.model.wal_copies import CHUNK_BYTES, COPY_PATH, HEADER_FILE, RELAY_PA
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 
-COPY_BYTES_MAX: Final = 1 << 30
-FREE_BYTES_MIN: Final = 1 << 30
+_COPY_BYTES_MAX: Final = 1 << 30
+_FREE_BYTES_MIN: Final = 1 << 30
 _BODY_BYTES_MAX: Final = 2 * CHUNK_BYTES
 _SEND_WITHIN_S: Final = 3.0
 _AVOIDED_S: Final = 60.0
@@ -113,7 +113,7 @@ def store_chunk(directory: Path, chunk: WalChunk) -> None:
             segment.unlink()
         else:
             size += segment.stat().st_size
-    if size > COPY_BYTES_MAX or shutil.disk_usage(segments).free < FREE_BYTES_MIN:
+    if size > _COPY_BYTES_MAX or shutil.disk_usage(segments).free < _FREE_BYTES_MIN:
         raise HttpProblem(507, "this node has no space for more WAL")
     with open(os.open(segments / chunk.segment, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
         if chunk.offset > file.seek(0, os.SEEK_END):

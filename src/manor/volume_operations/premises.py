@@ -29,7 +29,7 @@ class Finding(msgspec.Struct, frozen=True):
     yields_to_consent: bool = False  # the operator may go on all the same
 
 
-def describe_copy(evidence: Evidence, key: str) -> str:
+def _describe_copy(evidence: Evidence, key: str) -> str:
     """Return what a running node has said about its copy of a volume."""
     node = evidence.node
     copy = evidence.copy_of(key)
@@ -48,7 +48,7 @@ def describe_copy(evidence: Evidence, key: str) -> str:
 
 def describe_copies(evidence: Evidence, keys: Collection[str]) -> list[Finding]:
     """Return a finding for each copy that the node could examine."""
-    return [Finding(describe_copy(evidence, key)) for key in sorted(keys) if evidence.copy_of(key) is not None]
+    return [Finding(_describe_copy(evidence, key)) for key in sorted(keys) if evidence.copy_of(key) is not None]
 
 
 def check_copies_lost(
@@ -67,7 +67,7 @@ def check_copies_lost(
         yield Finding(evidence.obstacle) if is_member else Finding(f"{evidence.obstacle}; {risk}", is_warning=True)
         return
     for key, target in sorted(targets.items()):
-        found = describe_copy(evidence, key)
+        found = _describe_copy(evidence, key)
         copy = evidence.copy_of(key)
         is_rescued = copy is not None and not copy.users and source.rstrip("/") == f"{node}:{copy.path}"
         if is_member or is_rescued or evidence.lacks(key):
@@ -86,7 +86,7 @@ def check_copies_lost(
 def check_copy_exists(evidence: Evidence, key: str, *, is_needed: bool) -> list[Finding]:
     """Premise of a promotion: the node has the copy. The other stale copies are described for comparison."""
     if is_needed and evidence.lacks(key):
-        return [Finding(describe_copy(evidence, key), refusal="`manor volumes` lists the copies")]
+        return [Finding(_describe_copy(evidence, key), refusal="`manor volumes` lists the copies")]
     return describe_copies(evidence, [key])
 
 
@@ -122,7 +122,7 @@ def _check_node_gone(view: ClusterView, evidence: Evidence) -> Iterator[Finding]
     if view.has_majority:
         remedy += f", or give up its data with `manor node remove {node} --abandon-volumes`"
     for key in keys:
-        yield Finding(describe_copy(evidence, key), refusal=None if evidence.lacks(key) else remedy)
+        yield Finding(_describe_copy(evidence, key), refusal=None if evidence.lacks(key) else remedy)
 
 
 def check_nothing_left(view: ClusterView, evidence: Evidence, *, abandons_volumes: bool) -> Iterator[Finding]:
@@ -133,7 +133,9 @@ def check_nothing_left(view: ClusterView, evidence: Evidence, *, abandons_volume
         f"or give up its data with `manor node remove {node} --abandon-volumes`"
     )
     for key in local_volumes(view, node):
-        yield Finding(describe_copy(evidence, key), refusal=None if abandons_volumes or evidence.lacks(key) else remedy)
+        yield Finding(
+            _describe_copy(evidence, key), refusal=None if abandons_volumes or evidence.lacks(key) else remedy
+        )
 
 
 def local_volumes(view: ClusterView, node: str) -> list[str]:

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from manor.backup.continuous.model import Listing, Piece
 from manor.backup.restic import Listed, Restic, snapshot_of, volume_tags
 
-PIECE_TAG: Final = "manor-wal"
+_PIECE_TAG: Final = "manor-wal"
 BASE_TAG: Final = "manor-base"
 INCREMENT_TAG: Final = "manor-increment"
-CONTINUOUS_TAGS: Final = (PIECE_TAG, BASE_TAG, INCREMENT_TAG)
+CONTINUOUS_TAGS: Final = (_PIECE_TAG, BASE_TAG, INCREMENT_TAG)
 WAL_DIRECTORY: Final = "wal"  # in a piece, a spool, and a second node's copy
 
 
@@ -31,7 +31,7 @@ def continuous_among(snapshots: Sequence[Listed]) -> Listing:
     for listed in snapshots:
         tags = listed.tag_values()
         with contextlib.suppress(KeyError, ValueError, msgspec.DecodeError):  # manor has not made it
-            if PIECE_TAG in tags:
+            if _PIECE_TAG in tags:
                 listing.pieces.append(replace(msgspec.json.decode(unquote(tags["piece"]), type=Piece), id=listed.id))
             elif BASE_TAG in tags or INCREMENT_TAG in tags:
                 found = listing.bases if BASE_TAG in tags else listing.increments
@@ -42,6 +42,10 @@ def continuous_among(snapshots: Sequence[Listed]) -> Listing:
 def store_piece(restic: Restic, piece: Piece, parent: int) -> None:
     """Upload the segments in the directory `wal` of the directory with the descriptor `parent`."""
     stream = piece.stream
-    tags = [*volume_tags(stream.volume, PIECE_TAG), f"stream={stream.id}", f"piece={quote(msgspec.json.encode(piece))}"]
+    tags = [
+        *volume_tags(stream.volume, _PIECE_TAG),
+        f"stream={stream.id}",
+        f"piece={quote(msgspec.json.encode(piece))}",
+    ]
     words = ["backup", "--quiet", f"--host={stream.node}", f"--tag={','.join(tags)}", WAL_DIRECTORY]
     restic.run_unlocking(words, prepare=partial(os.fchdir, parent))

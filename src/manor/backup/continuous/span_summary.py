@@ -17,7 +17,7 @@ from manor.backup.node import Node
 from manor.model.backup_status import Continuity
 from manor.volumes.pin import RestorableSpan
 
-SPANS_MAX: Final = 8  # of a volume; each is sent to every node
+_SPANS_MAX: Final = 8  # of a volume; each is sent to every node
 _LISTINGS_APART_S: Final = 10.0
 _RETRY_AFTER_S: Final = 60.0
 
@@ -113,4 +113,4 @@ def _list_spans(node: Node) -> dict[str, list[_Span]]:
             source = next(sources[id] for id in span.snapshot_ids if id in sources)
             summary = _Span(since=span.since, until=span.until, is_wal=span.is_wal, source=source)
             found.setdefault(span.volume, []).append(summary)
-    return {key: spans[-SPANS_MAX:] for key, spans in found.items()}
+    return {key: spans[-_SPANS_MAX:] for key, spans in found.items()}

@@ -36,8 +36,8 @@ from manor.volumes.pin import VolumePin
 
 SPOOLS: Final = "streams"  # in a volume's private directory
 CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the repository is up to date, and this is gone
-BASE_EVERY_MS: Final = 86_400_000
-FREE_BYTES_MIN: Final = 512 << 20
+_BASE_EVERY_MS: Final = 86_400_000
+_FREE_BYTES_MIN: Final = 512 << 20
 _LOOK_EVERY_MAX_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _REFUSALS_MAX: Final = 3  # of a stream that has never worked
@@ -159,7 +159,7 @@ class Streamer:
         """Delete the spools once they would take half of the disk's free space, because the database may need it."""
         uploaders = list(filter(None, (*self._ended, self._uploader)))
         spooled = sum(uploader.spool.size() for uploader in uploaders)
-        if uploaders and shutil.disk_usage(self._directory).free < FREE_BYTES_MIN + spooled:
+        if uploaders and shutil.disk_usage(self._directory).free < _FREE_BYTES_MIN + spooled:
             self._end_stream()
             while self._ended:
                 self._ended.pop().delete()
@@ -243,7 +243,7 @@ class Streamer:
             self._end_stream("PostgreSQL has deleted WAL before it was received")
 
     def _begin_stream(self, target: Target, pin: VolumePin, server: PostgresServer) -> None:
-        if shutil.disk_usage(self._directory).free < 2 * FREE_BYTES_MIN:
+        if shutil.disk_usage(self._directory).free < 2 * _FREE_BYTES_MIN:
             return self._lack_space()
         segment_bytes, page_bytes = inspect(target, server)
         stream = Stream(
@@ -277,7 +277,7 @@ class Streamer:
         if self._base_job.is_running and find_request(self._node, self._key) is not None:  # a restore waits
             self._base_job.cancel()
         last = spool.piece.bases[-1] if spool.piece.bases else None
-        is_due = last is None or (has_passed(BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
+        is_due = last is None or (has_passed(_BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
         is_receiving = self._receiver is not None and self._receiver.has_received
         if is_due and is_receiving and self._base_job.is_due:
             self._base_job.wait_for(2.0)
@@ -286,7 +286,7 @@ class Streamer:
 
     def _recent_bases(self, bases: Sequence[Base], new: Base) -> tuple[Base, ...]:
         """Return the bases that the window needs, which includes the last one before it."""
-        horizon = new.time - int(1000 * (self._node.config().window_s or 0)) - BASE_EVERY_MS
+        horizon = new.time - int(1000 * (self._node.config().window_s or 0)) - _BASE_EVERY_MS
         first = max((index for index, base in enumerate(bases) if base.time <= horizon), default=0)
         return *bases[first:], new
 

@@ -23,7 +23,7 @@ from manor.volumes.fence import VolumeFenced, require_unfenced
 from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
 from manor.volumes.presence import OwnVolumes, read_label, require_disk
 
-MEASURED_WITHIN_S: Final = 5.0  # for all copies together
+_MEASURED_WITHIN_S: Final = 5.0  # for all copies together
 
 
 def inspect_node(request: InspectionRequest, master: Path = Path(DEFAULT_MASTER_CONFIG)) -> Inspection:
@@ -38,7 +38,7 @@ def inspect_node(request: InspectionRequest, master: Path = Path(DEFAULT_MASTER_
     errors = {}
     for key in keys:
         try:
-            copies[key] = _inspect_copy(places, key, records, MEASURED_WITHIN_S / len(keys))
+            copies[key] = _inspect_copy(places, key, records, _MEASURED_WITHIN_S / len(keys))
         except (ManorError, OSError) as error:
             errors[key] = str(error)
     return Inspection(

@@ -19,7 +19,7 @@ from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.decoded_schedule import decode_schedule
 
-METRIC: Final = "verwalter_backup_age_seconds"
+_METRIC: Final = "verwalter_backup_age_seconds"
 _READ_EVERY_S: Final = 5.0
 
 
@@ -39,7 +39,7 @@ def backup_ages(backups: NodeBackups, schedule: Schedule, now: int) -> dict[str,
 
 async def publish_backup_ages(last_schedule: Callable[[], Envelope | None]) -> None:
     gauge = Gauge(
-        METRIC, "The age of the last write in the repository.", ["volume"], multiprocess_mode="livemostrecent"
+        _METRIC, "The age of the last write in the repository.", ["volume"], multiprocess_mode="livemostrecent"
     )
     published: set[str] = set()
     while True:

@@ -19,7 +19,7 @@ from manor.model.rules.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 
-RESPONSE_WITHIN_MS: Final = 12_000
+_RESPONSE_WITHIN_MS: Final = 12_000
 FRESH_MS: Final = 2_000
 
 
@@ -134,7 +134,7 @@ def _collect(role: RoleRound) -> None:
         return
     observation = _merge_responses(role, check)
     if observation is None:
-        role.wake(check.requested_ts + RESPONSE_WITHIN_MS)
+        role.wake(check.requested_ts + _RESPONSE_WITHIN_MS)
         return
     update = state.update
     if check.pending == check.baseline and update is not None and update.id == check.update:
@@ -170,11 +170,11 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
             parts.append(_failure(f"manor on {host} is too old to observe the data"))
         elif (observed := (node.data_observations or {}).get(str(role.sandbox))) and observed.id == check.pending:
             parts.append(observed)
-        elif role.now < check.requested_ts + RESPONSE_WITHIN_MS:
+        elif role.now < check.requested_ts + _RESPONSE_WITHIN_MS:
             return None
         else:
             parts.append(_failure(f"{host} did not observe the data in time"))
-    if role.now > check.requested_ts + RESPONSE_WITHIN_MS:  # as after an election
+    if role.now > check.requested_ts + _RESPONSE_WITHIN_MS:  # as after an election
         parts.append(_failure("the data was not observed in time"))
     return merge_observations(check.pending, parts)
 
