@@ -20,6 +20,7 @@ from manor.provision.clusters import Host
 from manor.provision.remote import RemoteFailed
 from manor.volumes.replication import PoolHealth
 from tests.client.responses import decoding_method
+from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 
 BOOT_MS = 40_000
@@ -64,7 +65,7 @@ class World(wait.Clock):
             return Status(leader=Leader(hostname="n1"))
         if path == "/v1/schedule":
             return {"data": self.play.schedule}
-        nodes = describe_nodes(self.play._input()["nodes"], Schedule(self.play.schedule))
+        nodes = describe_nodes(members_of(self.play._input()["nodes"]), Schedule(self.play.schedule))
         return nodes
 
     def send_action(self, action):

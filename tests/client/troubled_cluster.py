@@ -30,6 +30,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.remote import Remote, RemoteFailed, RootRefused
 from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.client.clock import VirtualClock
+from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import edit_input, simulate
 
 NODES = QUERIED, LEADER, WORKER = "n1", "n2", "n3"
@@ -137,7 +138,9 @@ class TroubledCluster(VirtualClock):
         return {life["image"] for life in lives if life["ends"] == math.inf}
 
     def view(self):
-        return ClusterView(Schedule(self.play.schedule), describe_nodes(self._nodes, Schedule(self.play.schedule)))
+        return ClusterView(
+            Schedule(self.play.schedule), describe_nodes(members_of(self._nodes), Schedule(self.play.schedule))
+        )
 
     def advance(self, seconds):
         end = self.time + seconds
@@ -260,7 +263,7 @@ class TroubledCluster(VirtualClock):
             seen = {
                 name: own if is_led or name in (node, *self.lost) else own | alone for name, own in self._nodes.items()
             }
-            return describe_nodes(seen | {node: seen[node] | {"state": "alive"}}, Schedule(schedule))
+            return describe_nodes(members_of(seen | {node: seen[node] | {"state": "alive"}}), Schedule(schedule))
 
         def roles():
             view = ClusterView(Schedule(schedule), nodes())

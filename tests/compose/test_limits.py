@@ -10,6 +10,7 @@ from manor.lithos.process_config import is_process_name
 from manor.verwalter.scheduler.services import service_map
 from tests.compose.test_compiler import Compiled
 from tests.compose.test_compiler import directory as directory
+from tests.verwalter.scheduler.inputs import input_of
 
 BUILD = {"build": "."}
 
@@ -77,6 +78,6 @@ def test_a_limit(directory, make_project, limit, stated):
     first = next(iter(daemons))
     assert compiled.config(first).executable
     assert is_process_name(f"{first}-a")
-    assert "errors" not in service_map({"roles": {"shop": {"services": daemons}}}, {"now": 0})
+    assert "errors" not in service_map({"roles": {"shop": {"services": daemons}}}, input_of({"now": 0}))
     with pytest.raises(ConfigError, match=rf"compose.yaml:\d+:\d+: .*{stated}"):
         compile_at(directory, make_project, limit + 1)

@@ -6,6 +6,7 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.role_state import Parent, merge_cluster
 from manor.verwalter.scheduler.services import service_map
 from tests.deployment.scheduled_cluster import ScheduledCluster
+from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import site
 
 DOMAINS = {"blog": "status.a.test", "shop": "*.a.test"}
@@ -20,7 +21,7 @@ def cluster(monkeypatch, capsys):
 def grant(cluster, parent, domains):
     roles = {role: {"services": {"web": {"listen": [], "domains": [f"{name}:80"]}}} for role, name in domains.items()}
     data = {"roles": roles, "state": cluster.play.schedule["state"]}
-    return {"network": service_map(data, {"parents": [parent], "now": 0})}
+    return {"network": service_map(data, input_of({"parents": [parent], "now": 0}))}
 
 
 def served(schedule):

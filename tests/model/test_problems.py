@@ -16,6 +16,7 @@ from manor.model.responses import CertificateInfo, Kind, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.ctl import command as ctl
+from tests.verwalter.scheduler.inputs import members_of
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
 OLD = NOW - 1500 * MINUTE
@@ -44,7 +45,7 @@ class World:
         placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
         schedule = Schedule({"roles": {"site": self.site}, "nodes": placed, "state": self.state})
         schedule["network"] = {"ingress": self.routes}
-        nodes = describe_nodes(self.nodes, Schedule(schedule), ["sandboxes"])  # as the monitor does
+        nodes = describe_nodes(members_of(self.nodes), Schedule(schedule), ["sandboxes"])  # as the monitor does
         instances = list_instances(Schedule(schedule), nodes)
         self.history = observe(self.history, instances, self.now, self.now)
         self.roles = describe_roles(Schedule(schedule), nodes, instances)
@@ -52,7 +53,8 @@ class World:
             now=self.now, status=msgspec.convert(self.status, Status), nodes=nodes, schedule=Schedule(schedule),
             from_leader=self.status["leader"] == {"hostname": "n1"}, roles=self.roles, instances=instances,
             history=self.history, usage=self.usage, clock_offsets_ms=self.offsets,
-            certificates=[CertificateInfo(**self.certificate)], written_copies=find_written_copies(self.nodes),
+            certificates=[CertificateInfo(**self.certificate)],
+            written_copies=find_written_copies(members_of(self.nodes)),
         )  # fmt: skip
         self.problems = find_problems(snapshot, self.problems)
         return [one.kind for one in self.problems]

@@ -4,6 +4,7 @@ import pytest
 
 from manor.model.ingress.routes import parse_domain, parse_published, scheduled_routes
 from manor.verwalter.scheduler.services import service_map
+from tests.verwalter.scheduler.inputs import input_of
 
 
 def schedule(parent, **texts):
@@ -11,7 +12,7 @@ def schedule(parent, **texts):
         role: {"services": {"web": {"listen": [], "domains" if "test" in text else "publish": [text]}}}
         for role, text in texts.items()
     }
-    return {"network": service_map({"roles": roles}, {"parents": [parent], "now": 0})}
+    return {"network": service_map({"roles": roles}, input_of({"parents": [parent], "now": 0}))}
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from manor.model.cluster_actions import AdmitNode
 from manor.model.responses import NodeInfo
 from manor.provision import readmission
 from manor.provision.clusters import Host
-from manor.verwalter.scheduler.input import nodes_document
+from manor.verwalter.scheduler.input import list_members
 from tests.client.clock import VirtualClock
 
 
@@ -27,7 +27,7 @@ def nodes_of_the_leader(dead):
     )
     identity = SimpleNamespace(id="a", name="a", hostname="a", host="192.0.2.1")
     leader = Mock(identity=identity, membership=membership, heard={}, errors_counted=dict)
-    document = nodes_document(leader, SimpleNamespace(by_id={}))
+    document = msgspec.to_builtins(list_members(leader, SimpleNamespace(latest={})))
     return msgspec.convert({name: entry | {"errors": {}} for name, entry in document.items()}, dict[str, NodeInfo])
 
 

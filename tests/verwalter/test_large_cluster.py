@@ -112,7 +112,7 @@ def test_a_node_that_was_dead_has_nothing_ready_until_it_reports_again(tmp_path,
     def states_after(verdict):
         monkeypatch.setattr(type(rounds.node.membership), "state", lambda *_: verdict)
         rounds._check_nodes()
-        return [one["state"] for one in rounds.reports.by_id[f"{1:032x}"]["instances"].values()]
+        return [instance.state for instance in rounds.reports.latest[f"{1:032x}"].instances.values()]
 
     report(1, instances=instances)
     assert states_after("unmanaged") == ["ready", "completed"]
@@ -174,7 +174,7 @@ def test_a_node_past_the_limit_is_refused_but_never_one_that_has_roles(tmp_path)
     assert report(1).ok
     with pytest.raises(HttpProblem, match="at most 1,000 nodes"):
         report(2)
-    assert report(3).ok and report(1).ok and len(rounds.reports.by_id) == 2
+    assert report(3).ok and report(1).ok and len(rounds.reports.latest) == 2
 
 
 def test_setup_refuses_too_many_nodes_before_it_connects(tmp_path, monkeypatch, capsys):

@@ -18,6 +18,7 @@ from manor.verwalter.images import routes
 from manor.volume_operations import access
 from manor.volume_operations.remove import VolumeRemoval
 from tests.client.responses import decoding_method
+from tests.verwalter.scheduler.inputs import members_of
 
 OLD = NodeReport(id="a", hostname="a", at=0)
 NEW = NodeReport(id="a", hostname="a", at=0, features=list(Feature))
@@ -85,5 +86,5 @@ def test_the_volumes_that_move_together(monkeypatch, response):
 )
 def test_a_failed_image(monkeypatch, failed, error, state):
     report = {"default_sandbox": True, "errors": {"delivery": error}, "failed_deliveries": failed}
-    monkeypatch.setattr(routes, "nodes_document", lambda *_: {"a": {"report": report}})
+    monkeypatch.setattr(routes, "list_members", lambda *_: members_of({"a": {"report": report}}))
     assert routes.image_status(None, None, "p", "app.1")["a"]["state"] == state

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupReport
@@ -24,6 +24,7 @@ CONTAINER_FORMAT: Final = 4  # docs/internals/formats.md says what each has adde
 INGRESS_FORMAT: Final = 3  # 2 has routes in the long form, and 3 their `compress`
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 ENDED: Final = ("done", "failed", "unknown")  # the statuses of a job that no longer runs
+ARCHITECTURE_FACT: Final = "cpu_architecture"  # a key of `machine`
 _FAILED_STARTS_MAX: Final = 3
 
 Label = str | int | float | bool | None
@@ -33,14 +34,14 @@ class BadReport(ManorError):
     """A node report is malformed, or signed by another node."""
 
 
-class RoleReport(msgspec.Struct, frozen=True, kw_only=True):
+class RoleReport(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     ok: bool
     deployment: str
     at: int
     error: str | None = None
 
 
-class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
+class Sandbox(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     images: dict[str, str | None] = {}  # name -> id of its manifest, where it has one
     incoming: dict[str, float] = {}
     volumes: list[str] | None = None  # named volumes stored on the node; None: unknown
@@ -49,7 +50,7 @@ class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
     written_copies: list[str] = []  # volumes whose copy here was written to after it had become stale
 
 
-class Instance(msgspec.Struct, frozen=True, kw_only=True):
+class Instance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     state: str
     since: int
     restarts: int = 0
@@ -148,6 +149,36 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     def accepts_images(self, sandbox: str) -> bool:
         return self.default_sandbox or sandbox in self.sandboxes
 
+    @property
+    def labels(self) -> dict[str, str]:
+        """The machine's labels, as placement rules compare them."""
+        labels = self.machine.get("labels") or {}
+        return {key: str(label).lower() if isinstance(label, bool) else str(label) for key, label in labels.items()}
+
+    @property
+    def capacity(self) -> dict[str, float]:
+        return {resource: float(amount) for resource, amount in (self.machine.get("capacity") or {}).items()}
+
+    @property
+    def architecture(self) -> str:
+        """The CPU architecture, as images name it. It is empty for an older node."""
+        return str(self.machine.get(ARCHITECTURE_FACT) or "")
+
+
+class InputReport(NodeReport, frozen=True, kw_only=True):
+    """A report as the leader keeps it and passes it to the scheduler, with its times on the leader's clock.
+
+    A leader writes every field. So one that is missing, as in a simulation, does not mean that the node is old.
+    """
+
+    id: str = ""
+    hostname: str = ""
+    at: int = 0
+    state_format: int = STATE_FORMAT
+    container_format: int = CONTAINER_FORMAT
+    volume_operations: dict[str, Progress] | None = msgspec.field(default_factory=dict)
+    boot_id: str = "unknown"
+
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:
     """Return an error if these machine facts are invalid, else None."""
@@ -159,10 +190,10 @@ def machine_problem(machine: Mapping[str, Any]) -> str | None:
 
 
 class Reports:
-    """The last good report of each node, as plain data with its times on our clock."""
+    """The last good report of each node, by its id."""
 
     def __init__(self) -> None:
-        self.by_id: dict[str, dict[str, Any]] = {}
+        self.latest: dict[str, InputReport] = {}
         self.revision = 0  # counts changes other than that of `schedule`
         self.listeners: set[Callable[[], None]] = set()  # called after each revision
         self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
@@ -189,58 +220,58 @@ class Reports:
     def put(self, report: NodeReport, now_ms: int) -> bool:
         """Store a report and return whether it changed."""
         self.clock_offsets_ms[report.id] = report.at - now_ms
-        document: dict[str, Any] = msgspec.to_builtins(report)
-        _move_times(document, now_ms - report.at)
-        before = self.by_id.get(report.id)
-        self.by_id[report.id] = document
-        if before is not None and _essence(before) == _essence(document):
-            return bool(before["schedule"] != report.schedule)
+        moved = _move_times(InputReport(**asdict(report)), now_ms - report.at)
+        before = self.latest.get(report.id)
+        self.latest[report.id] = moved
+        if before is not None and _essence(before) == _essence(moved):
+            return before.schedule != report.schedule
         self.revision += 1
         for listener in self.listeners:
             listener()
         return True
 
     def move_times(self, by_ms: int) -> None:
-        """Follow a step of our clock. The reports are replaced, because a round may be reading them."""
-        self.by_id = copy.deepcopy(self.by_id)
-        for report in self.by_id.values():
-            _move_times(report, by_ms)
+        """Follow a step of our clock."""
+        self.latest = {id: _move_times(report, by_ms) for id, report in self.latest.items()}
 
     def doubt_readiness(self, id: str) -> None:
         """Stop counting a dead node's instances as ready. They may still run, but it may also return from a boot."""
-        if (report := self.by_id.get(id)) is None or not report["instances"]:
+        if (report := self.latest.get(id)) is None or not report.instances:
             return
         instances = {
-            name: {**instance, "state": "starting"} if instance["state"] == "ready" else instance
-            for name, instance in report["instances"].items()
+            name: replace(instance, state="starting") if instance.state == "ready" else instance
+            for name, instance in report.instances.items()
         }
-        self.by_id[id] = {**report, "instances": instances}
+        self.latest[id] = replace(report, instances=instances)
         self.revision += 1
 
     def forget_others(self, own_id: str) -> None:
         """Drop other nodes' reports when the leadership ends."""
-        self.by_id = {id: report for id, report in self.by_id.items() if id == own_id}
+        self.latest = {id: report for id, report in self.latest.items() if id == own_id}
 
 
-def _move_times(report: dict[str, Any], by_ms: int) -> None:
-    report["at"] += by_ms
-    for container in (*(report["instances"] or {}).values(), *(report["commands"] or {}).values()):
-        container["since"] += by_ms
-    for role in report["roles"].values():
-        role["at"] += by_ms
-    for job in report["jobs"].values():
-        job["started"] += by_ms
-        job["ended"] = None if job["ended"] is None else job["ended"] + by_ms
+def _move_times(report: InputReport, by_ms: int) -> InputReport:
+    instances = report.instances and {
+        name: replace(instance, since=instance.since + by_ms) for name, instance in report.instances.items()
+    }
+    commands = report.commands and {
+        name: replace(command, since=command.since + by_ms) for name, command in report.commands.items()
+    }
+    roles = {name: replace(role, at=role.at + by_ms) for name, role in report.roles.items()}
+    jobs = {
+        id: replace(job, started=job.started + by_ms, ended=None if job.ended is None else job.ended + by_ms)
+        for id, job in report.jobs.items()
+    }
+    return replace(report, at=report.at + by_ms, instances=instances, commands=commands, roles=roles, jobs=jobs)
 
 
-def _essence(report: dict[str, Any]) -> Any:
+def _essence(report: InputReport) -> InputReport:
     """Return the report without `schedule` and without times, for comparison.
 
     Times differ a little with the delay of each message.
     """
-    instances = report["instances"]
-    states = instances and {name: {**instance, "since": 0} for name, instance in instances.items()}
-    jobs = {name: job["status"] for name, job in report["jobs"].items()}
-    roles = {name: {**role, "at": 0} for name, role in report["roles"].items()}
-    timeless = {"instances": states, "jobs": jobs, "roles": roles, "commands": sorted(report.get("commands") or ())}
-    return {**report, "at": 0, "schedule": None, **timeless}
+    instances = report.instances and {name: replace(instance, since=0) for name, instance in report.instances.items()}
+    commands = dict.fromkeys(report.commands or (), CommandContainer(since=0))
+    roles = {name: replace(role, at=0) for name, role in report.roles.items()}
+    jobs = {id: Job(status=job.status) for id, job in report.jobs.items()}
+    return replace(report, at=0, schedule=None, instances=instances, commands=commands, roles=roles, jobs=jobs)

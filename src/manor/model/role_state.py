@@ -526,24 +526,8 @@ class Parent(msgspec.Struct, frozen=True):
         return found_at(self.data, "state", role)
 
 
-def read_parents(document: Mapping[str, Any]) -> list[Parent]:
-    """Return the input's `parents` with their `parent_info`, newest first."""
-    pairs = zip(document.get("parents") or (), document.get("parent_info") or (), strict=False)
-    epochs = [info.get("epoch", 0) for info in document.get("parent_info") or ()]
-    latest = 0 if found_at(document, "partition", "minority_allowed") else max(epochs, default=0)
-    parents = [
-        Parent(str(info["hash"]), int(info["timestamp"]), data, info.get("epoch", 0) < latest) for data, info in pairs
-    ]
-    return sorted(parents, key=lambda parent: (-parent.timestamp, parent.hash))
-
-
 class InvalidState(Exception):
     """The state of a role cannot be read: it is frozen, never started from nothing."""
-
-
-def plain(state: RoleState | ClusterState) -> dict[str, Any]:
-    document: dict[str, Any] = msgspec.to_builtins(state)
-    return document
 
 
 # Merging. The order of the parents does not matter.

@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.documents import convert_leniently
@@ -33,7 +33,12 @@ ScheduleData = Mapping[str, Any]
 
 
 class ScheduledJob(Struct, frozen=True, kw_only=True):
+    """The scheduler's share of a `responses.JobInfo`."""
+
     schedule: str | None = None
+    next_at: int | None = None
+    waits_for_node: str | UnsetType = UNSET
+    unplaced_reason: str | UnsetType = UNSET
 
 
 class DeclaredVolume(Struct, frozen=True, kw_only=True):

@@ -60,7 +60,7 @@ async def wait_for_majority(node: Node, reports: Reports) -> bool:
     hashes: set[str] = set()
     while node.transport.owned is not None and node.leads_since == term and time.monotonic() < deadline:
         hashes.add(node.transport.owned.hash)
-        holders = sum(report["schedule"] in hashes for report in reports.by_id.values())
+        holders = sum(report.schedule in hashes for report in reports.latest.values())
         if holders >= needed_votes(1 + len(node.membership.known)):
             return True
         await asyncio.sleep(MAJORITY_POLL_S)

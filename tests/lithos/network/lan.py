@@ -17,6 +17,7 @@ from manor.kernel import namespaces, netlink
 from manor.kernel.files import write_whole
 from manor.verwalter.scheduler.services import service_map
 from tests.lithos.machine import PATIENCE_S, SLEEPER, Machine, shell
+from tests.verwalter.scheduler.inputs import input_of
 from tests.waiting import wait_until
 
 CONFIGS = {
@@ -147,7 +148,7 @@ class Lan(contextlib.ExitStack):
         for node in nodes if confirm else ():
             reports[node.name]["report"]["routes_generation"] = node.machine.status().routes_generation
         document = {"nodes": reports, "parents": [self.schedule], "now": int(time.time() * 1000)}
-        self.schedule["network"] = service_map(self.schedule, document)
+        self.schedule["network"] = service_map(self.schedule, input_of(document))
         for node in only or nodes:
             file = node.machine.root / "var/services.json"
             write_whole(file, msgspec.json.encode({**self.schedule["network"], "node": node.name}))

@@ -20,6 +20,7 @@ from manor.verwalter.ingress.stored_plan import decode_plan, encode_plan
 from manor.verwalter.scheduler.services import service_map
 from tests.lithos.machine import PATIENCE_S
 from tests.verwalter.ingress.nginx import Ingress
+from tests.verwalter.scheduler.inputs import input_of
 from tests.waiting import wait_until
 
 APPLICATION = """
@@ -185,7 +186,7 @@ def test_old_nodes_and_leaders_find_no_route_of_a_role_with_long_ones():
     service = {"listen": [], "domains": ["a.test:80"], "publish": ["80:81"], "routes": [protected]}
     hide_from_old_leaders(service)
     assert ("domains" in service, service["publish"]) == (False, [])
-    network = service_map({"roles": {"shop": {"services": {"web": service}}}}, {"now": 0})
+    network = service_map({"roles": {"shop": {"services": {"web": service}}}}, input_of({"now": 0}))
     assert "ingress" not in network
     assert [route.get("options") for route in network["extended_ingress"]] == [{"allow": ["::1"]}, None]
 

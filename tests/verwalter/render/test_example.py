@@ -17,6 +17,7 @@ from manor.verwalter.render.protocol import BUILT_IN, locate_template
 from manor.verwalter.render.renderer import main
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import load, read_sources
+from tests.verwalter.scheduler.inputs import input_of
 
 EXAMPLE = Path(__file__).parents[3] / "examples/django/nodes/verwalter"
 HOSTS = ("alpha", "beta", "gamma")
@@ -63,7 +64,7 @@ def schedule() -> dict[str, Any]:
         done = {"status": "done", "exit": 0, "last_line": "", "started": 1, "ended": 2}
         nodes[host]["report"]["jobs"] = {job["id"]: done for job in jobs}
     document |= {"now": 1_001_000, "parents": [first], "parent_info": [{"hash": "a", "timestamp": 1_000_000}]}
-    return add_instances(parse_result(decide(document, False).schedule).data, document)
+    return add_instances(parse_result(decide(document, False).schedule).data, input_of(document))
 
 
 class Node:

@@ -18,6 +18,7 @@ from manor.model.views.listings import describe_nodes
 from manor.provision.errors import SetupFailed
 from manor.provision.forgetting import view_of
 from manor.verwalter.scheduler.simulation import DEAD_MS
+from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 HOSTS = ("n1", "n2", "n3", "n4")
@@ -120,7 +121,7 @@ class World:
     def _view(self):
         self.play.now += DEAD_MS * (not self.has_leader)
         schedule = self.play.schedule
-        return view_of(describe_nodes(self.play._input()["nodes"], Schedule(schedule)), Schedule(schedule))
+        return view_of(describe_nodes(members_of(self.play._input()["nodes"]), Schedule(schedule)), Schedule(schedule))
 
     def _act(self, action, role="_cluster", **fields):
         self._require(self.has_leader)

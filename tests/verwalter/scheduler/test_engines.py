@@ -17,6 +17,7 @@ from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, Sources, read_sources
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.settings import Scheduler
+from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, simulate, site
 from tests.waiting import wait_until
 
@@ -78,7 +79,7 @@ def test_one_policy_in_three_languages_is_one_schedule() -> None:
     document = simulate(roles, cluster)._input()
     found = []
     for files in ({"roles.yaml": roles}, {"main.py": PYTHON}, {"main.lua": LUA}):
-        data = add_instances(parse_result(run(files, document).schedule).data, document)
+        data = add_instances(parse_result(run(files, document).schedule).data, input_of(document))
         found.append({"nodes": data["nodes"], "instances": data["instances"]})
     assert found[0] == found[1] == found[2]
     assert sorted(found[0]["nodes"]) == ["n1", "n2", "n3"]
@@ -92,7 +93,9 @@ def test_what_a_scheduler_keeps_for_itself_and_says_of_instances_is_its_own_matt
     own = {"instances": {"site": {"web": [{"address": "10.0.0.1", "port": [80]}, {"node": {}, "ready": "yes"}]}}}
     parent = parse_result({**placed, **own}).data
     assert parent["instances"] == own["instances"]
-    found = add_instances(parse_result(placed).data, {"nodes": {"a": {"state": "alive"}}, "parents": [parent]})
+    found = add_instances(
+        parse_result(placed).data, input_of({"nodes": {"a": {"state": "alive"}}, "parents": [parent]})
+    )
     assert [(one["node"], one["port"]) for one in found["instances"]["site"]["web"]] == [("a", 80)]
 
 

@@ -25,6 +25,7 @@ from manor.verwalter.scheduler.runner import Runner
 from manor.verwalter.settings import History as HistorySettings
 from manor.verwalter.settings import Scheduler
 from tests.verwalter.cluster import ALONE, running_cluster
+from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, answer_to, simulate, site
 from tests.waiting import wait_until
 
@@ -79,7 +80,7 @@ def test_every_missing_instance_is_explained() -> None:
     document = play._input()
     document["nodes"]["a"]["report"]["instances"]["site/web-a.0"] |= {"state": "broken", "error": "exec: no such file"}
     result = play._run(document, True)
-    found = insight.explanation("site", result.schedule, document["nodes"], result)
+    found = insight.explanation("site", result.schedule, members_of(document["nodes"]), result)
     assert found["daemons"]["web"]["wanted"] == 6
     (missing,) = found["missing"]
     assert missing["count"] == 5
@@ -96,7 +97,7 @@ def test_an_update_says_what_it_waits_for() -> None:
     assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
     after(play, 1)
     result = play._run(play._input(), True)
-    text = insight.explanation("site", result.schedule, play._input()["nodes"], result)["update"]
+    text = insight.explanation("site", result.schedule, members_of(play._input()["nodes"]), result)["update"]
     assert text == "v1 -> v2, share 50%; waits for hold until `proceed`"
 
 

@@ -4,6 +4,7 @@ import pytest
 
 from manor.lithos.process_config import Backend, Service, ServiceMap
 from manor.verwalter.scheduler.generations import number_map
+from tests.verwalter.scheduler.inputs import members_of
 
 SERVING = Backend(entries=("web-a",), ready=2)
 
@@ -39,7 +40,10 @@ def test_the_generation_grows_when_an_instance_is_taken_out_of_use(backend, gene
     ],
 )
 def test_every_living_node_has_to_confirm(node, expected):
-    assert number_map(services(SERVING), [PARENT], {"a": {"report": {"routes_generation": 5}}, "b": node}) == expected
+    assert (
+        number_map(services(SERVING), [PARENT], members_of({"a": {"report": {"routes_generation": 5}}, "b": node}))
+        == expected
+    )
 
 
 def test_the_generation_grows_when_a_service_comes_up():

@@ -6,6 +6,7 @@ from manor.model.ingress.routes import scheduled_routes
 from manor.model.ingress.status import routes_digest
 from manor.verwalter.scheduler.services import service_map
 from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, release, role, running, settle, simulate, site
 
 
@@ -13,7 +14,7 @@ def test_a_native_role_declares_routes_that_old_leaders_do_not_see():
     routes = 'routes: [{domain: a.test, path: /admin, allow: ["::1"], timeout: 1min}]'
     round = after(simulate(site(1, "listen: [8000]", 'domains: ["a.test:8000"]', routes)), 1)
     assert "domains" not in role(round)["services"]["web"]
-    granted = scheduled_routes({"network": service_map(round.outcome.data, {"now": 0})})
+    granted = scheduled_routes({"network": service_map(round.outcome.data, input_of({"now": 0}))})
     assert [(route.summary, route.target) for route in granted] == [
         ("a.test", 8000),
         ("a.test/admin (allow list)", 8000),
@@ -41,7 +42,7 @@ def test_the_routes_of_a_renamed_daemon_always_have_a_ready_instance(name, image
     play.act(role="site", action="start_update", version="v2")
     service = "site/web"
     for round in play.rounds(14):
-        network = service_map(round.outcome.data, play._input())
+        network = service_map(round.outcome.data, input_of(play._input()))
         routes = scheduled_routes({"network": network})
         assert len(routes) == 3 and "errors" not in network
         before_reload = service

@@ -6,6 +6,7 @@ import pytest
 from manor.lithos import process_config as lithos
 from manor.model.ingress.routes import scheduled_routes
 from manor.verwalter.scheduler.services import DRAINING_MS, MOVED_PORT_MS, service_map
+from tests.verwalter.scheduler.inputs import input_of
 
 DB = {"shop": {"services": {"db": {"listen": [5432, "5432/tcp", "53/udp"]}}}}
 
@@ -18,7 +19,9 @@ def node(state="alive", **instances):
 def derive(roles=DB, nodes=None, slots="a", parents=(), now=0, **part):
     part["daemons"] = {f"db-{slot}": {"daemon": "db", "slot": slot} for slot in slots}
     data = {"roles": roles, "nodes": {host: {"roles": {"shop": part}} for host in nodes or ()}}
-    found = service_map(data, {"nodes": nodes, "parents": [{"network": one} for one in parents], "now": now})
+    found = service_map(
+        data, input_of({"nodes": nodes or {}, "parents": [{"network": one} for one in parents], "now": now})
+    )
     if found:
         msgspec.convert(found, lithos.ServiceMap)  # lithos accepts it
     return found

@@ -9,6 +9,7 @@ from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,
@@ -76,7 +77,7 @@ def update(play, version, **daemons):
 
 def summary(play):
     schedule = play.round().outcome.data
-    nodes = describe_nodes(play._input()["nodes"], Schedule(schedule))
+    nodes = describe_nodes(members_of(play._input()["nodes"]), Schedule(schedule))
     return describe_roles(Schedule(schedule), nodes, list_instances(Schedule(schedule), nodes))["site"]
 
 
@@ -104,7 +105,7 @@ def hosts_of(play, entry="seed"):
 def seed_state(play):
     schedule = play.round().outcome.data
     return (
-        ClusterView(Schedule(schedule), describe_nodes(play._input()["nodes"], Schedule(schedule)))
+        ClusterView(Schedule(schedule), describe_nodes(members_of(play._input()["nodes"]), Schedule(schedule)))
         .services("site")["seed"]
         .state
     )
@@ -536,7 +537,7 @@ def test_a_first_release_is_not_blamed_for_the_migration_of_the_one_it_replaced(
     reported = play._input()["nodes"]
     run = {"status": "failed", "exit": 1, "started": started_s * 1000, "ended": 1_800_000_030_000}
     reported["n1"]["report"]["jobs"] = {f"site.migrate.{started_s}": run}
-    jobs = describe_roles(Schedule(schedule), describe_nodes(reported, Schedule(schedule)), [])["site"].jobs
+    jobs = describe_roles(Schedule(schedule), describe_nodes(members_of(reported), Schedule(schedule)), [])["site"].jobs
     assert (jobs["migrate"].last is not None) == is_shown
 
 

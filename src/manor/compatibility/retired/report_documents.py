@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from functools import partial
 from typing import Any
 
@@ -11,9 +11,9 @@ import msgspec
 from manor.model.data_observation import DataObservation
 from manor.model.declaration import Declaration
 from manor.model.ingress.status import IngressStatus
-from manor.model.reports import CommandContainer, Instance, Job, RoleReport, Sandbox
-from manor.model.role_state import Mode
-from manor.model.round_input import InputNode, salvage
+from manor.model.reports import CommandContainer, InputReport, Instance, Job, NodeReport, Reports, RoleReport, Sandbox
+from manor.model.role_state import ClusterState, Mode, Parent, RoleState
+from manor.model.round_input import InputNode, RoundInput, salvage
 from manor.model.rules.nodes import Node, resolve_nodes
 from manor.volumes.operation import Progress
 from manor.volumes.pin import ContinuousBackup, OffSiteBackup
@@ -81,3 +81,98 @@ def _with_documents(node: Node, report: Mapping[str, Any]) -> Node:
         sandboxes=sandboxes(report.get("sandboxes") or {}),
         volume_operations=volume_operations(report.get("volume_operations") or {}),
     )
+
+
+class _VolumeFacts:
+    """Any object that fits the released `NodeFacts`, with structs for its documents."""
+
+    TYPES: Mapping[str, Any] = {
+        "sandboxes": dict[str, Sandbox],
+        "instances": dict[str, Instance] | None,
+        "off_site_backups": dict[str, OffSiteBackup],
+        "continuous_backups": dict[str, ContinuousBackup],
+    }
+
+    def __init__(self, node: object) -> None:
+        self._node = node
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self._node, name)
+        return salvage(value, self.TYPES[name]) if name in self.TYPES else value
+
+
+def as_volume_facts(node: object) -> object:
+    samples = (next(iter(parts.values())) for name in _VolumeFacts.TYPES if (parts := getattr(node, name, None)))
+    return node if all(isinstance(sample, msgspec.Struct) for sample in samples) else _VolumeFacts(node)
+
+
+def as_volume_facts_by_host(nodes: Mapping[str, object]) -> Mapping[str, object]:
+    converted = {host: as_volume_facts(node) for host, node in nodes.items()}
+    return nodes if all(converted[host] is node for host, node in nodes.items()) else converted
+
+
+def as_input(document: RoundInput | Mapping[str, Any]) -> RoundInput:
+    if isinstance(document, RoundInput):
+        return document
+    required = {key: document.get(key) or {} for key in ("nodes", "partition")}
+    return salvage({**document, **required}, RoundInput)
+
+
+def as_member(node: object) -> InputNode:
+    return node if isinstance(node, InputNode) else salvage(node, InputNode)
+
+
+def as_members(nodes: Mapping[str, Any]) -> Mapping[str, InputNode]:
+    return (
+        nodes if all(isinstance(node, InputNode) for node in nodes.values()) else salvage(nodes, dict[str, InputNode])
+    )
+
+
+def as_listed_members(nodes: Mapping[str, Any]) -> Mapping[str, InputNode]:
+    """Convert with the defaults of `NodeInfo`: a node is alive, and too old for the fields that its report lacks."""
+    if all(isinstance(node, InputNode) for node in nodes.values()):
+        return nodes
+    reports = {host: node.get("report") and salvage(node["report"], NodeReport) for host, node in nodes.items()}
+    return {
+        host: as_member({"state": "alive", **node, "report": msgspec.to_builtins(reports[host])})
+        for host, node in nodes.items()
+    }
+
+
+class _ReportDocuments(MutableMapping[str, dict[str, Any]]):
+    def __init__(self, reports: Reports) -> None:
+        self._reports = reports
+
+    def __getitem__(self, id: str) -> dict[str, Any]:
+        return dict(msgspec.to_builtins(self._reports.latest[id]))
+
+    def __setitem__(self, id: str, document: dict[str, Any]) -> None:
+        self._reports.latest[id] = salvage(document, InputReport)
+
+    def __delitem__(self, id: str) -> None:
+        del self._reports.latest[id]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._reports.latest)
+
+    def __len__(self) -> int:
+        return len(self._reports.latest)
+
+
+def _replace_reports(reports: Reports, documents: Mapping[str, Any]) -> None:
+    reports.latest = salvage(dict(documents), dict[str, InputReport])
+
+
+by_id = property(_ReportDocuments, _replace_reports)
+
+
+def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:
+    return InputReport(machine=dict(machine)).labels
+
+
+def read_parents(document: Mapping[str, Any]) -> list[Parent]:
+    return as_input(document).sorted_parents()
+
+
+def plain(state: RoleState | ClusterState) -> dict[str, Any]:
+    return dict(msgspec.to_builtins(state))

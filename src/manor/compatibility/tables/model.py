@@ -13,6 +13,10 @@ CHANGES = Changes(
         "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
         "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
         "model.responses:ActionResult": "model.actions:ActionResult",
+        "model.role_state:plain": "compatibility.retired.report_documents:plain",
+        "model.role_state:read_parents": "compatibility.retired.report_documents:read_parents",
+        "model.rules.nodes:ARCHITECTURE_FACT": "model.reports:ARCHITECTURE_FACT",
+        "model.rules.nodes:machine_labels": "compatibility.retired.report_documents:machine_labels",
         "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
         "model.rules.starts:describe_patience": "describe_initialization",
         "model.rules.starts:describe_probation": "describe_stabilization",
@@ -43,6 +47,9 @@ CHANGES = Changes(
         "model.health.snapshot:HealthSnapshot": {
             "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
         },
+        "model.health.volume_checks:find_written_copies": {
+            "scheduler_nodes": "compatibility.retired.report_documents:as_members"
+        },
         "model.ingress.routes:sandbox_problem": {"sandbox": "compatibility.retired.sandboxes:as_allowances"},
         "model.rules.nodes:Node": {
             "commands": "compatibility.retired.report_documents:commands",
@@ -63,7 +70,10 @@ CHANGES = Changes(
         "model.views.cutover:find_cutovers": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "model.views.guarantees:find_doubled_workers": {"release": "model.release:ReleaseSpec.read"},
         "model.views.guarantees:find_guarantees": {"release": "model.release:ReleaseSpec.read"},
-        "model.views.listings:describe_nodes": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "model.views.listings:describe_nodes": {
+            "scheduler_nodes": "compatibility.retired.report_documents:as_listed_members",
+            "schedule": "compatibility.retired.schedule_readers:as_schedule",
+        },
         "model.views.listings:describe_roles": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "model.views.listings:list_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "model.views.migrations:describe_pending": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
@@ -83,6 +93,7 @@ CHANGES = Changes(
     members={
         "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",
         "model.health.snapshot:HealthSnapshot.state_time": "compatibility.retired.schedule_readers:state_time",
+        "model.reports:Reports.by_id": "compatibility.retired.report_documents:by_id",
     },
     attributes={
         "model.rules.role:RoleRound": {

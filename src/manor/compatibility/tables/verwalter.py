@@ -146,8 +146,14 @@ CHANGES = Changes(
         "verwalter.render.service_map:RETRY_S": "verwalter.render.file_writer:RETRY_S",
         "verwalter.render.templates:Asked": "ScheduleLookups",
         "verwalter.render.templates:Failed": "TemplateError",
+        "verwalter.scheduler.explain:counted": "compatibility.retired.scheduler_documents:counted",
+        "verwalter.scheduler.indirect_reports:own_report": "compatibility.retired.scheduler_documents:own_report",
+        "verwalter.scheduler.input:nodes_document": "compatibility.retired.scheduler_documents:nodes_document",
+        "verwalter.scheduler.input:partition": "compatibility.retired.scheduler_documents:partition",
+        "verwalter.scheduler.input:scheduler_input": "compatibility.retired.scheduler_documents:scheduler_input",
         "verwalter.scheduler.roles.early_exits:is_on_trial": "awaits_availability",
         "verwalter.scheduler.roles.jobs:GAP_MINUTES_MAX": "model.cron:GAP_MINUTES_MAX",
+        "verwalter.scheduler.roles.jobs:describe": "compatibility.retired.scheduler_documents:describe",
         "verwalter.scheduler.roles.operator_actions:Action": "compatibility.retired.action_readers:Action",
         "verwalter.scheduler.roles.operator_actions:Refused": "ActionRefused",
         "verwalter.scheduler.roles.operator_actions:apply_to_cluster": "compatibility.retired.action_readers:apply_to_cluster",
@@ -192,8 +198,10 @@ CHANGES = Changes(
         "verwalter.volume_files:unpack": "volumes.disk.volume:unpack",
     },
     keywords={
+        "verwalter.scheduler.endpoints": {"document": "round_input"},
         "verwalter.scheduler.pauses:with_pause": {"is_on_trial": "awaits_availability"},
         "verwalter.scheduler.roles": {"this": "role"},
+        "verwalter.scheduler.services": {"document": "round_input"},
     },
     forms={
         "verwalter.api.listeners:ListenerHandlers": {
@@ -210,6 +218,15 @@ CHANGES = Changes(
         },
         "verwalter.ctl.actions:update": {"options": "compatibility.retired.options:for_update"},
         "verwalter.ingress.publisher:version_label": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
+        "verwalter.scheduler.endpoints:add_instances": {
+            "round_input": "compatibility.retired.report_documents:as_input"
+        },
+        "verwalter.scheduler.endpoints:instances_of": {
+            "round_input": "compatibility.retired.report_documents:as_input"
+        },
+        "verwalter.scheduler.endpoints:seen": {"node": "compatibility.retired.report_documents:as_member"},
+        "verwalter.scheduler.explain:explanation": {"nodes": "compatibility.retired.report_documents:as_members"},
+        "verwalter.scheduler.generations:number_map": {"nodes": "compatibility.retired.report_documents:as_members"},
         "verwalter.scheduler.roles.node_actions:NodeActions.apply": {
             "action": "compatibility.retired.action_readers:cluster_action"
         },
@@ -228,6 +245,7 @@ CHANGES = Changes(
         "verwalter.scheduler.roles.volume_operations:apply": {
             "action": "compatibility.retired.action_readers:cluster_action"
         },
+        "verwalter.scheduler.services:service_map": {"round_input": "compatibility.retired.report_documents:as_input"},
     },
     members={
         "verwalter.render.own_volumes:OwnVolumesWriter.want": "compatibility.retired.unused.verwalter:want",

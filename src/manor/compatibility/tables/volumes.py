@@ -31,6 +31,14 @@ CHANGES = Changes(
             "current": "compatibility.retired.release_readers:as_service_mounts",
             "wanted": "compatibility.retired.release_readers:as_service_mounts",
         },
+        "volumes.policy.copies:follow_copies": {
+            "nodes": "compatibility.retired.report_documents:as_volume_facts_by_host"
+        },
+        "volumes.policy.copies:has_copy": {"node": "compatibility.retired.report_documents:as_volume_facts"},
+        "volumes.policy.copies:lift_fences": {
+            "nodes": "compatibility.retired.report_documents:as_volume_facts_by_host"
+        },
+        "volumes.policy.unsaved:why_unsaved": {"node": "compatibility.retired.report_documents:as_volume_facts"},
     },
     members={
         "volumes.policy.actions:PinActions.apply": "compatibility.retired.action_readers:apply_to_pins",

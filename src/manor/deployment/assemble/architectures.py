@@ -16,7 +16,6 @@ from manor.deployment.release import DeployFailed
 from manor.model.declaration import holds
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.responses import NodeInfo, RoleInfo
-from manor.model.rules.nodes import ARCHITECTURE_FACT, machine_labels
 from manor.vagga.image_store.platforms import parse_platform, without_variant
 
 
@@ -33,8 +32,7 @@ class _Pin(NamedTuple):
 
 def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
     """Map nodes to architectures. Older nodes report none, and are left out."""
-    reported = {name: node.report.machine.get(ARCHITECTURE_FACT) for name, node in nodes.items() if node.report}
-    return {name: str(architecture) for name, architecture in reported.items() if architecture}
+    return {name: node.report.architecture for name, node in nodes.items() if node.report and node.report.architecture}
 
 
 def project_architecture(
@@ -79,7 +77,7 @@ def _volume_pins(
 
 def _constraint_pins(project: Project, nodes: Mapping[str, NodeInfo]) -> Iterator[_Pin]:
     by_node = node_architectures(nodes)
-    labels = {host: machine_labels(node.report.machine) for host, node in nodes.items() if node.report}
+    labels = {host: node.report.labels for host, node in nodes.items() if node.report}
     for name in project.spec.services:
         # The compiler reports bad constraints.
         if rules := placement_rules(Service(name, project, Diagnostics())):

@@ -15,7 +15,6 @@ from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.reports import ENDED, NodeReport
 from manor.model.role_state import Setup
-from manor.model.rules.nodes import machine_labels
 
 
 class Tie(StrEnum):
@@ -149,6 +148,6 @@ def _tie(
         if report is None:
             return None
         has_room = rules.max_per_node is None or hosts.count(name) < rules.max_per_node
-        if has_room and all(holds(rule, name, machine_labels(report.machine)) for rule in rules.require):
+        if has_room and all(holds(rule, name, report.labels) for rule in rules.require):
             return None
     return Tie.PLACEMENT

@@ -10,7 +10,6 @@ from manor.config.errors import ManorError
 from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.role_state import Setup
-from manor.model.rules.nodes import machine_labels
 from manor.model.rules.releases import declared_role
 from manor.volumes.mounts import unpinned_volumes
 from manor.volumes.pin import State
@@ -108,7 +107,7 @@ def _other_nodes(view: ClusterView, project: str, service: str, setup: Setup) ->
 
     def is_excluded(host: str) -> bool:
         node = view.nodes[host]
-        labels = machine_labels(node.report.machine) if node.report else {}
+        labels = node.report.labels if node.report else {}
         return node.mode.mode != "active" or not all(holds(rule, host, labels) for rule in rules)
 
     return sorted((host for host in (*homes, *role.nodes, *view.nodes) if host in view.nodes), key=is_excluded)

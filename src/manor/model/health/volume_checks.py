@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
+
+if TYPE_CHECKING:
+    from manor.model.round_input import InputNode
 
 
 def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -35,12 +38,11 @@ def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
             )
 
 
-def find_written_copies(scheduler_nodes: Mapping[str, Any]) -> dict[str, set[str]]:
+def find_written_copies(scheduler_nodes: Mapping[str, InputNode]) -> dict[str, set[str]]:
     """Return the nodes that report writes to a stale copy, by volume. A snapshot's reports leave out `sandboxes`."""
     written: dict[str, set[str]] = {}
-    for host, document in scheduler_nodes.items():
-        report = document.get("report") or {}
-        for sandbox, facts in report.get("sandboxes", {}).items():
-            for name in facts.get("written_copies", ()):
+    for host, node in scheduler_nodes.items():
+        for sandbox, facts in node.report.sandboxes.items() if node.report else ():
+            for name in facts.written_copies:
                 written.setdefault(f"{sandbox}/{name}", set()).add(host)
     return written

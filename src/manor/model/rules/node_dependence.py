@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from manor.model.reports import InputReport
 from manor.model.responses import NodeInfo
 from manor.model.rules.new_volumes import is_worth_awaiting, pin_volumes
 from manor.model.rules.node_usage import NodeUsage
-from manor.model.rules.nodes import ARCHITECTURE_FACT, Node, machine_labels
+from manor.model.rules.nodes import Node
 from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of, why_cannot_run
@@ -68,19 +69,19 @@ def _can_take(role: RoleRound, node: Node, volumes: set[str]) -> bool:
 
 def _idle_node(host: str, node: NodeInfo) -> Node:
     """Return a node that runs nothing, and needs no image."""
-    machine = {} if node.report is None else node.report.machine
+    report = node.report or InputReport()
     return Node(
         host=host,
         state=node.state,
         mode=node.mode.mode,
         leaves_at_once=False,
         reported=True,
-        labels=machine_labels(machine),
-        capacity={resource: float(amount) for resource, amount in (machine.get("capacity") or {}).items()},
+        labels=report.labels,
+        capacity=report.capacity,
         reserved_ports=(),
         sandboxes={},
         instances=None,
         jobs={},
         roles={},
-        architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
+        architecture=report.architecture,
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,15 +13,25 @@ from manor.model.backup_status import BackupReport
 from manor.model.data_observation import DataObservation
 from manor.model.declaration import Declaration, PortRange, holds
 from manor.model.ingress.status import IngressStatus
-from manor.model.reports import CONTAINER_FORMAT, STATE_FORMAT, CommandContainer, Instance, Job, RoleReport, Sandbox
+from manor.model.reports import (
+    CONTAINER_FORMAT,
+    STATE_FORMAT,
+    CommandContainer,
+    InputReport,
+    Instance,
+    Job,
+    RoleReport,
+    Sandbox,
+)
 from manor.model.role_state import Mode
-from manor.model.round_input import InputNode, InputReport
 from manor.model.schedule import ENTRY_SUFFIX
 from manor.volumes.operation import Progress
 from manor.volumes.pin import ContinuousBackup, OffSiteBackup
 from manor.volumes.replication import StorageReport
 
-ARCHITECTURE_FACT = "cpu_architecture"  # in a report's `machine`, as images name it; older nodes lack it
+if TYPE_CHECKING:
+    from manor.model.round_input import InputNode
+
 READY = "ready"
 COMPLETED = "completed"  # it has exited with 0 and stays stopped
 
@@ -85,9 +95,9 @@ class Node(msgspec.Struct, frozen=True):
 
     def unmet(self, expressions: Iterable[str]) -> str | None:
         """Return the first condition that does not hold."""
-        for one in expressions:
-            if not holds(one, self.host, self.labels):
-                return one
+        for expression in expressions:
+            if not holds(expression, self.host, self.labels):
+                return expression
         return None
 
     def can_run(self, architecture: str | None) -> bool:
@@ -113,9 +123,8 @@ def resolve_nodes(
     for host, node in sorted(nodes.items()):
         report = node.report or _NO_REPORT
         backups = report.backups or _NO_BACKUPS
-        machine = report.machine
-        labels = machine_labels(machine)
-        capacity = {key: float(amount) for key, amount in (machine.get("capacity") or {}).items()}
+        labels = report.labels
+        capacity = report.capacity
         reserved_ports: tuple[PortRange, ...] = ()
         reserved: dict[str, float] = {}
         for pattern, facts in declaration.nodes.items():
@@ -143,9 +152,9 @@ def resolve_nodes(
             schedule=report.schedule,
             outdated=report.state_format < STATE_FORMAT,
             id=node.id,
-            former_ids=node.former_ids,
+            former_ids=tuple(node.former_ids or ()),
             container_format=report.container_format,
-            architecture=str(machine.get(ARCHITECTURE_FACT) or ""),
+            architecture=report.architecture,
             prepared_images=report.prepared_images,
             data_observations=report.data_observations,
             off_site_backups=backups.newest,
@@ -168,12 +177,3 @@ def resolve_nodes(
 def amounts(cpu: float | None, memory: int | None) -> dict[str, float]:
     given = {"cpu": cpu, "memory": memory}
     return {key: float(amount) for key, amount in given.items() if amount}
-
-
-def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:
-    """Return the labels that a node reports, as placement rules compare them."""
-    return {key: _label(label) for key, label in (machine.get("labels") or {}).items()}
-
-
-def _label(value: object) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -23,7 +23,6 @@ from manor.model.responses import NodeInfo
 from manor.model.rules import pacing, watch_policy
 from manor.model.rules.forecast import forecast_role
 from manor.model.rules.node_dependence import gathering_moves, host_of, with_new_volumes
-from manor.model.rules.nodes import machine_labels
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
@@ -399,7 +398,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
 
 
 def _meets(host: str, node: NodeInfo, rules: Iterable[str]) -> bool:
-    labels = {} if node.report is None else machine_labels(node.report.machine)
+    labels = {} if node.report is None else node.report.labels
     return all(holds(rule, host, labels) for rule in rules)
 
 

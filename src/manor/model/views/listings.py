@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from manor.model import role_state
-from manor.model.reports import Instance, Job, cannot_start
+from manor.model.reports import Instance, Job, NodeReport, cannot_start
 from manor.model.responses import (
     CrashLoop,
     InstanceInfo,
@@ -25,23 +25,25 @@ from manor.model.responses import (
 from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
 
+if TYPE_CHECKING:
+    from manor.model.round_input import InputNode
+
 _JOB_ID: Final = re.compile(r"(.+?)\.([0-9]{9,12})(?:\..+)?")  # ROLE.COMMAND.SECONDS[.HOST]
 
 
 def describe_nodes(
-    scheduler_nodes: Mapping[str, Any], schedule: Schedule, without: Collection[str] = ()
+    scheduler_nodes: Mapping[str, InputNode], schedule: Schedule, without: Collection[str] = ()
 ) -> dict[str, NodeInfo]:
     """Convert the `nodes` of the scheduler's input, and add the modes that operators have set.
 
-    `without` names fields to leave out of the reports. In a large cluster, `sandboxes` is most of the work.
+    `without` names fields to leave out of the reports. In a large cluster, `sandboxes` is most of a response.
     """
     nodes = {}
-    for host, document in scheduler_nodes.items():
-        report = document.get("report")
-        wanted = report and {key: value for key, value in report.items() if key not in without}
-        node = msgspec.convert({**document, "errors": {}, "report": wanted}, NodeInfo)
-        if node.report is not None:
-            node = replace(node, errors=node.report.errors, instances=len(report.get("instances") or ()))
+    for host, member in scheduler_nodes.items():
+        node = msgspec.convert(msgspec.to_builtins(replace(member, report=None)) | {"errors": {}}, NodeInfo)
+        if (report := member.report) is not None:
+            wanted = NodeReport(**{name: value for name, value in asdict(report).items() if name not in without})
+            node = replace(node, report=wanted, errors=wanted.errors, instances=len(report.instances or ()))
         if (mode := schedule.cluster.modes.get(host)) is not None:
             node = replace(
                 node, mode=NodeMode(mode=mode.mode, since=mode.ts, until=mode.until_ts, drained=mode.drained)

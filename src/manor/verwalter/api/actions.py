@@ -140,10 +140,10 @@ class ActionHandlers:
             node.errors.set_transient("nodes", str(error), source, node.outside.now())
             raise HttpProblem(400, str(error)) from error
         if id not in node.membership.known:
-            self._rounds.reports.by_id.pop(id, None)
+            self._rounds.reports.latest.pop(id, None)
             raise HttpProblem(403, f"{id} is not a known node of this cluster")
         if self._is_over_limit(id):
-            del self._rounds.reports.by_id[id]  # a node without a report gets no instances
+            del self._rounds.reports.latest[id]  # a node without a report gets no instances
             raise HttpProblem(400, TOO_MANY_NODES)
         node.errors.set("nodes", None, source)
         node.membership.hear(id, node.outside.now())
@@ -161,7 +161,7 @@ class ActionHandlers:
 
         if len(members) < NODES_MAX or has_roles(id):
             return False
-        return 1 + sum(member in self._rounds.reports.by_id or has_roles(member) for member in members) > NODES_MAX
+        return 1 + sum(member in self._rounds.reports.latest or has_roles(member) for member in members) > NODES_MAX
 
 
 class SessionHandlers:

@@ -29,7 +29,7 @@ from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.scheduler import explain
 from manor.verwalter.scheduler.engines import SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
-from manor.verwalter.scheduler.input import nodes_document, partition
+from manor.verwalter.scheduler.input import describe_partition, list_members
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 
@@ -55,7 +55,7 @@ class QueryHandlers:
             leader=self._leader(),
             state=type(node.election.state).__name__,
             epoch=node.election.epoch,
-            partition=msgspec.convert(partition(node), responses.Partition),
+            partition=msgspec.convert(describe_partition(node), responses.Partition, from_attributes=True),
             schedule_id=None if transport.stable is None else transport.stable.hash,
             schedule_status=transport.schedule_status,
             roles=deployer.number_of_roles,
@@ -131,11 +131,10 @@ class QueryHandlers:
         return self._nodes(without=("sandboxes", "instances", "roles", "jobs"))
 
     def _nodes(self, without: Collection[str] = ()) -> dict[str, responses.NodeInfo]:
-        return describe_nodes(nodes_document(self._node, self._rounds.reports), self.schedule_or_empty(), without)
+        return describe_nodes(list_members(self._node, self._rounds.reports), self.schedule_or_empty(), without)
 
     def placement(self, _request: Request) -> dict[str, responses.NodeOffer]:
         from manor.model.declaration import read_declaration
-        from manor.model.round_input import InputNode, salvage
         from manor.model.rules.nodes import resolve_nodes
 
         runner = self._rounds.runner
@@ -145,8 +144,7 @@ class QueryHandlers:
             declaration = read_declaration(runner.sources.files["roles.yaml"], "roles.yaml")
         except ConfigError as error:
             raise HttpProblem(404, "the active scheduler has a roles.yaml of its own format") from error
-        members = salvage(nodes_document(self._node, self._rounds.reports), dict[str, InputNode])
-        nodes = resolve_nodes(declaration, members, {}, 0)
+        nodes = resolve_nodes(declaration, list_members(self._node, self._rounds.reports), {}, 0)
         return {
             host: responses.NodeOffer(reported=node.reported, labels=node.labels, capacity=dict(node.capacity))
             for host, node in nodes.items()
@@ -293,7 +291,7 @@ class QueryHandlers:
             result = await runner.run_later(last.input, explain=True)
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             raise HttpProblem(500, str(error), code="scheduler") from error
-        nodes = nodes_document(self._node, self._rounds.reports)
+        nodes = list_members(self._node, self._rounds.reports)
         return msgspec.convert(explain.explanation(role, data, nodes, result), responses.Explanation)
 
     def shadow(self, request: Request) -> responses.ShadowResult:

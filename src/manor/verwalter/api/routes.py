@@ -41,7 +41,7 @@ from manor.verwalter.election.node import Node
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.deployer import Deployer
-from manor.verwalter.scheduler.indirect_reports import own_report
+from manor.verwalter.scheduler.indirect_reports import current_report
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 
@@ -137,7 +137,7 @@ def routes(
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),
         Route("POST", "/v1/recover", lambda request: recover(node, request), "a"),
-        Route("GET", "/v1/node_report", anywhere(lambda _request: own_report(node, rounds.reports)), "c"),
+        Route("GET", "/v1/node_report", anywhere(lambda _request: current_report(node, rounds.reports)), "c"),
         Route("POST", "/v1/node_report", actions.node_report, "c", body_bytes_max=REPORT_BYTES_MAX),
         Route("GET", "/v1/logs/deployments", within_token_limits(anywhere(blocking(logs.deployments)))),
         Route("GET", "/v1/logs/deployment/{id}", within_token_limits(anywhere(blocking(logs.deployment)))),

@@ -21,7 +21,7 @@ from manor.model.responses import CertificateInfo, NodeInfo, Problem, Problems, 
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
-from manor.verwalter.scheduler.input import nodes_document
+from manor.verwalter.scheduler.input import list_members
 
 log = logging.getLogger(__name__)
 
@@ -88,12 +88,12 @@ class HealthMonitor:
         began, now = time.thread_time(), node.outside.wall_ms()
         envelope = node.transport.stable or node.transport.last_known
         schedule = decode_schedule(envelope)
-        documents = nodes_document(node, self._reports)
-        nodes = leader_nodes or describe_nodes(documents, schedule, ["sandboxes"])
+        members = list_members(node, self._reports)
+        nodes = leader_nodes or describe_nodes(members, schedule, ["sandboxes"])
         instances = list_instances(schedule, nodes)
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
         heard_offsets = node.clock_offsets_ms()
-        reported_offsets = {id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.by_id}
+        reported_offsets = {id: self._reports.clock_offsets_ms.get(id, 0) for id in self._reports.latest}
         snapshot = HealthSnapshot(
             now=now,
             status=self._status(),
@@ -108,7 +108,7 @@ class HealthMonitor:
             clock_offsets_ms=(reported_offsets if node.is_leader else {}) | heard_offsets,
             heard_clocks=frozenset(heard_offsets),
             leader_skew_ms=node.clocks.announced_skew_ms(node.election.leader or ""),
-            written_copies=find_written_copies(documents),
+            written_copies=find_written_copies(members),
         )
         self._problems = find_problems(snapshot, self._problems)
         self._cpu_s = time.thread_time() - began

@@ -29,7 +29,7 @@ from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.model.reports import Reports
+from manor.model.reports import NodeReport, Reports, Sandbox
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import is_limited, role_in_path
 from manor.verwalter.election.leader_election import needed_votes
@@ -39,7 +39,7 @@ from manor.verwalter.images.downloads import DownloadSlots, read_objects
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.scheduler.input import nodes_document
+from manor.verwalter.scheduler.input import list_members
 
 RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
@@ -268,7 +268,11 @@ async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) 
     reports.listeners.add(revised.set)
     try:
         while (
-            sum(name in report["sandboxes"].get(sandbox, {}).get("images", ()) for report in reports.by_id.values())
+            sum(
+                name in report.sandboxes[sandbox].images
+                for report in reports.latest.values()
+                if sandbox in report.sandboxes
+            )
             < nodes
         ):
             await revised.wait()
@@ -280,15 +284,15 @@ async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) 
 def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[str, Any]:
     """Return an image's progress on each host that has its sandbox, according to the node reports."""
     statuses = {}
-    for host, node_info in nodes_document(node, reports).items():
-        report = node_info["report"] or {}
-        facts = (report.get("sandboxes") or {}).get(sandbox)
-        if facts is None and report.get("default_sandbox"):  # a failed disk cannot even create a new role's directory
-            facts = {"images": {}}
-        if facts is None:
+    for host, member in list_members(node, reports).items():
+        report = member.report
+        # With a default sandbox, a failed disk cannot even create a new role's directory.
+        if report is None or not (sandbox in report.sandboxes or report.default_sandbox):
             continue
-        share, error = (facts.get("incoming") or {}).get(name), report["errors"].get("delivery", "")
-        if name in facts["images"]:
+        facts = report.sandboxes.get(sandbox) or Sandbox()
+        share = facts.incoming.get(name)
+        error = report.errors.get("delivery", "")
+        if name in facts.images:
             state = "ready"
         elif _has_failed(report, f"{sandbox}/{name}"):
             state = "failed"
@@ -296,14 +300,14 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
             state = "waiting"
         else:
             state = "receiving"
-        statuses[host] = {"state": state, "id": facts["images"].get(name), "done": share, "error": error or None}
+        statuses[host] = {"state": state, "id": facts.images.get(name), "done": share, "error": error or None}
     return statuses
 
 
-def _has_failed(report: Mapping[str, Any], image: str) -> bool:
-    if (failed := report.get("failed_deliveries")) is not None:
+def _has_failed(report: NodeReport, image: str) -> bool:
+    if (failed := report.failed_deliveries) is not None:
         return image in failed
-    return f"{image}:" in report["errors"].get("delivery", "").split()  # older releases report nothing else
+    return f"{image}:" in report.errors.get("delivery", "").split()  # older releases report nothing else
 
 
 def _string_fields(request: Request, *names: str) -> list[str]:

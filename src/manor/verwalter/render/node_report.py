@@ -31,6 +31,7 @@ from manor.model.health.instance_history import History, mark_crash_loops
 from manor.model.ingress.status import IngressStatus
 from manor.model.limits import scaled_timeout
 from manor.model.reports import (
+    ARCHITECTURE_FACT,
     CONTAINER_FORMAT,
     INGRESS_FORMAT,
     REPORT_BYTES_MAX,
@@ -44,7 +45,6 @@ from manor.model.reports import (
     Sandbox,
     machine_problem,
 )
-from manor.model.rules.nodes import ARCHITECTURE_FACT
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node

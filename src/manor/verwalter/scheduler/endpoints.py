@@ -8,17 +8,18 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
+from manor.model.round_input import InputNode, RoundInput
 from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.services import service_map
 
 Instances = dict[str, dict[str, list[dict[str, Any]]]]  # role -> daemon -> elements
 
 
-def add_instances(data: dict[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
+def add_instances(data: dict[str, Any], round_input: RoundInput) -> dict[str, Any]:
     """Add `addresses` and, unless the scheduler supplied them, `instances`. Empty ones are omitted."""
-    found = data["instances"] if "instances" in data else instances_of(data, document)
-    addresses = _addresses(data, found, document.get("parents") or [])
-    if network := service_map(data, document):
+    found = data["instances"] if "instances" in data else instances_of(data, round_input)
+    addresses = _addresses(data, found, round_input.parents)
+    if network := service_map(data, round_input):
         data = {**data, "network": network}
     return {**data, **({"instances": found} if found else {}), **({"addresses": addresses} if addresses else {})}
 
@@ -40,22 +41,19 @@ def _addresses(data: Mapping[str, Any], instances: Instances, parents: Sequence[
     return dict(sorted(addresses.items()))
 
 
-def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instances:
+def instances_of(data: Mapping[str, Any], round_input: RoundInput) -> Instances:
     """Return each daemon's endpoints, one for each address and port.
 
-    Fails open: if no instance is ready, all are listed as ready.
-
-    Args:
-        document: the round's input: `nodes` with their reports, `parents` for nodes without one.
+    Fails open: if no instance is ready, all are listed as ready. A node without a report keeps its last readiness.
     """
-    nodes = document.get("nodes") or {}
+    nodes = round_input.nodes
     serving = {
         host
         for host, node in nodes.items()
-        if node.get("state") in ("alive", "unmanaged")
+        if node.state in ("alive", "unmanaged")
         and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance"
     }
-    parents = document.get("parents") or []
+    parents = round_input.parents
     before = cache(lambda: _ready_endpoints(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
     sandboxes = {role: (part or {}).get("sandbox", role) for role, part in data.get("roles", {}).items()}
     endpoints: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
@@ -63,13 +61,13 @@ def instances_of(data: Mapping[str, Any], document: Mapping[str, Any]) -> Instan
         hidden = data["nodes"][host]["roles"][role].get("hidden")
         if hidden is not None and hidden == entry.get("slot"):
             continue  # the side of a blue-green update that does not serve
-        node = nodes.get(host) or {}
+        node = nodes.get(host) or InputNode()
         daemon, port = str(entry.get("daemon") or name), _port(entry)
         for number in range(count_of(entry)):
             address, is_ready = seen(node, sandboxes.get(role, role), f"{name}.{number}")
             endpoint = endpoints[role, daemon].setdefault(
                 (host, port or 0, address or ""),
-                {"node": host, "address": address or node.get("address"), "port": port, "ready": False, "count": 0},
+                {"node": host, "address": address or node.address, "port": port, "ready": False, "count": 0},
             )
             endpoint["count"] += 1
             if is_ready is None:
@@ -92,17 +90,17 @@ def _port(entry: Mapping[str, Any]) -> int | None:
     return int(port) if isinstance(port, int | str) and re.fullmatch("[0-9]{1,5}", str(port)) else None
 
 
-def seen(node: Mapping[str, Any], sandbox: str | None, name: str) -> tuple[str | None, bool | None]:
+def seen(node: InputNode, sandbox: str | None, name: str) -> tuple[str | None, bool | None]:
     """Return an instance as its node reports it: its own address, if it has one, and whether it is ready, None if
     unknown.
     """
-    report = node.get("report")
+    report = node.report
     if report is None:
         return None, None
-    if sandbox is None or report.get("instances") is None:  # without lithos: always
+    if sandbox is None or report.instances is None:  # without lithos: always
         return None, True
-    instance = report["instances"].get(f"{sandbox}/{name}")
-    return (instance.get("address"), instance.get("state") == "ready") if instance is not None else (None, False)
+    instance = report.instances.get(f"{sandbox}/{name}")
+    return (instance.address, instance.state == "ready") if instance is not None else (None, False)
 
 
 def _ready_endpoints(parent: Mapping[str, Any]) -> frozenset[tuple[str, str, str, str]]:

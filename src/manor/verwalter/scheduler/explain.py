@@ -11,8 +11,10 @@ from typing import Any
 
 import msgspec
 
+from manor.model.reports import Sandbox
+from manor.model.round_input import InputNode, RoundInput, salvage
 from manor.model.schedule import canonical, count_of, differences, entries, parse_result, summary
-from manor.verwalter.scheduler.endpoints import add_instances, seen
+from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
 
@@ -37,11 +39,11 @@ async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) 
 
 def planned(last: Round, result: Result, in_force: Mapping[str, Any]) -> dict[str, Any]:
     """Return how a result differs from the schedule in force."""
-    data = add_instances(parse_result(result.schedule).data, msgspec.json.decode(last.input))
+    data = add_instances(parse_result(result.schedule).data, salvage(msgspec.json.decode(last.input), RoundInput))
     return difference(in_force, data)
 
 
-def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], result: Result) -> dict[str, Any]:
+def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, InputNode], result: Result) -> dict[str, Any]:
     """Explain each placed and unplaced instance. For engines that give no reasons, return the placements and
     the log lines that mention the role."""
     reasons = result.reasons.get(role) or {}
@@ -60,7 +62,12 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
         for number in range(count_of(entry)):
             full = f"{entry_name}.{number}" if sandbox is None else f"{sandbox}/{entry_name}.{number}"
             instances.append(
-                {"name": full, "node": host, "why": why, **_reported(nodes.get(host) or {}, full, entry, sandbox)}
+                {
+                    "name": full,
+                    "node": host,
+                    "why": why,
+                    **_reported(nodes.get(host) or InputNode(), full, entry, sandbox),
+                }
             )
     if daemons:
         shown = {
@@ -88,38 +95,16 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, Any], re
     }
 
 
-def counted(data: Mapping[str, Any], nodes: Mapping[str, Any]) -> dict[str, dict[str, int]]:
-    """Count each role's wanted and ready instances."""
-    by_role = {
-        name: {"wanted": sum((role.get("unplaced") or {}).values()), "ready": 0}
-        for name, role in (data.get("roles") or {}).items()
-    }
-    for role, host, name, entry in entries(data):
-        sandbox = (data["roles"].get(role) or {}).get("sandbox", role) if role in by_role else role
-        counts = by_role.setdefault(role, {"wanted": 0, "ready": 0})
-        counts["wanted"] += count_of(entry)
-        counts["ready"] += sum(
-            _is_up(nodes.get(host) or {}, sandbox, f"{name}.{number}") for number in range(count_of(entry))
-        )
-    return by_role
-
-
-def _is_up(node: Mapping[str, Any], sandbox: str | None, name: str) -> bool:
-    """Return whether an instance is ready, or has completed."""
-    instances = (node.get("report") or {}).get("instances") or {}
-    return seen(node, sandbox, name)[1] is True or instances.get(f"{sandbox}/{name}", {}).get("state") == "completed"
-
-
-def _reported(node: Mapping[str, Any], name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
+def _reported(node: InputNode, name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
     """Return an instance's status according to its node's lithos, or why it is unavailable."""
-    report = node.get("report")
-    found = ((report or {}).get("instances") or {}).get(name)
+    report = node.report
+    found = report.instances.get(name) if report and report.instances else None
     if found is not None:
-        return {key: found[key] for key in ("state", "since", "restarts", "error")}
+        return {"state": found.state, "since": found.since, "restarts": found.restarts, "error": found.error}
     state, error = None, None
     if report is None:
-        error = f"the node is {node.get('state', 'unknown')} and has not reported"
-    elif sandbox is not None and report.get("instances") is not None:
-        images = ((report.get("sandboxes") or {}).get(sandbox) or {}).get("images", {})
+        error = f"the node is {node.state} and has not reported"
+    elif sandbox is not None and report.instances is not None:
+        images = report.sandboxes.get(sandbox, Sandbox()).images
         error = "not started yet" if entry.get("image") in images else f"the image {entry.get('image')} is not there"
     return {"state": state, "since": None, "restarts": 0, "error": error}

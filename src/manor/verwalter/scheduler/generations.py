@@ -6,17 +6,17 @@ A client likewise learns when every node routes to a service that was down.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from manor.lithos import process_config as lithos
+from manor.model.round_input import InputNode
 
 
 def number_map(
-    services: Mapping[str, lithos.Service], parents: Sequence[lithos.ServiceMap], nodes: Mapping[str, Any]
+    services: Mapping[str, lithos.Service], parents: Sequence[lithos.ServiceMap], nodes: Mapping[str, InputNode]
 ) -> tuple[int, int]:
     """Return the new map's generation, and the oldest that a living node has applied; an older release reports none."""
-    living = [node for node in nodes.values() if node.get("state") != "dead"]
-    applied: list[int] = [(node.get("report") or {}).get("routes_generation", 0) for node in living]
+    living = [node for node in nodes.values() if node.state != "dead"]
+    applied = [node.report.routes_generation if node.report else 0 for node in living]
     generation = max((parent.generation for parent in parents), default=0)
     pairs = ((before, services.get(name)) for parent in parents for name, before in parent.services.items())
     is_changed = any(_affects_draining(before, after) or _has_come_up(before, after) for before, after in pairs)

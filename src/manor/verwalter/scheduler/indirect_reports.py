@@ -11,13 +11,14 @@ import logging
 import random
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
+import msgspec
 
 from manor.http.errors import HttpProblem
 from manor.model.limits import NODES_MAX
-from manor.model.reports import BadReport, Reports
+from manor.model.reports import BadReport, NodeReport, Reports
 from manor.verwalter.election.membership import NodeState
 from manor.verwalter.election.messages import NodeId
 from manor.verwalter.election.network import Peers
@@ -30,11 +31,11 @@ FETCH_WITHIN_S: Final = 3.0
 NODES_AT_ONCE: Final = 16
 
 
-def own_report(node: Node, reports: Reports) -> dict[str, Any]:
+def current_report(node: Node, reports: Reports) -> NodeReport:
     """Return this node's report, with the present time, from which the receiver derives the clock offset."""
-    if (report := reports.by_id.get(node.identity.id)) is None:
+    if (report := reports.latest.get(node.identity.id)) is None:
         raise HttpProblem(503, "this node is starting and has no report yet")
-    return {**report, "at": node.outside.wall_ms()}
+    return msgspec.structs.replace(report, at=node.outside.wall_ms())
 
 
 class IndirectReports:

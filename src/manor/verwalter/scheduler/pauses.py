@@ -10,14 +10,15 @@ keep waiting for the rollback. `model/network/pause_state.py` has the states.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from manor.lithos import process_config as lithos
 from manor.model.network.pause_state import PauseState, pause_state
+from manor.model.reports import Instance
 
-Reports = Mapping[str, Mapping[str, Any] | None]  # living node -> its instances, if it has reported
+Reports = Mapping[str, Mapping[str, Instance] | None]  # living node -> its instances, if it has reported
 
 _RENEW_AFTER_MS: Final = 20_000  # nodes take STOPPING as a lease, so that it ends without a leader
 

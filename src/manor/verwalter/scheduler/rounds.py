@@ -19,6 +19,7 @@ import msgspec
 
 from manor.model.limits import scaled_timeout
 from manor.model.reports import Reports
+from manor.model.round_input import RoundInput
 from manor.model.schedule import (
     OPTIONAL_QUERY,
     BadSchedule,
@@ -47,7 +48,7 @@ from manor.verwalter.scheduler.engines import (
     read_sources,
 )
 from manor.verwalter.scheduler.history import History, Round
-from manor.verwalter.scheduler.input import moment, scheduler_input
+from manor.verwalter.scheduler.input import build_input, moment
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.scheduler.worker import as_json
@@ -323,7 +324,7 @@ class Rounds:
             now = time.monotonic()
             recent_s = 1.0 + now - self.node.leads_since  # a busy leader may not have read the latest replies
             answered -= {id for id in answered if self.node.membership.silence_s(id, now, 0.0) > recent_s}
-            if not answered <= self.reports.by_id.keys():
+            if not answered <= self.reports.latest.keys():
                 return max(due_at, leadership.first_at)
         return due_at
 
@@ -360,7 +361,7 @@ class Rounds:
         now_ms, _ = moment(wall_ms, moved_parents)
         round = Round(id=f"{now_ms:013d}-{leadership.number}", reason=reason, input=msgspec.Raw(b"null"))
         try:
-            document = scheduler_input(
+            round_input = build_input(
                 node,
                 self.reports,
                 self.runtime,
@@ -372,9 +373,9 @@ class Rounds:
                 metrics=self.metrics.values(began, leadership.queries),
                 metrics_errors=self.metrics.errors(),
             )
-            round = msgspec.structs.replace(round, input=_input_text(document))
+            round = msgspec.structs.replace(round, input=_input_text(round_input))
             result = await runner.run(round.input)
-            outcome, hash = await self._complete(result, document)
+            outcome, hash = await self._complete(result, round_input)
             took_s = time.monotonic() - began
             if self.leadership is not leadership or node.election.epoch != epoch:
                 log.warning("round.dropped epoch=%s", epoch)
@@ -423,11 +424,11 @@ class Rounds:
         is_built_in = runner.loaded is not None and runner.loaded.engine == "roles"
         return on_present_clock(parents, self._last_schedule, step_ms, wall_ms, has_role_state=is_built_in)
 
-    async def _complete(self, result: Result, document: dict[str, Any]) -> tuple[Outcome, str]:
+    async def _complete(self, result: Result, round_input: RoundInput) -> tuple[Outcome, str]:
         """Validate a result, add endpoints and the service map, and hash it. The leadership may end meanwhile."""
         outcome = parse_result(result.schedule)
         await run_due_timers()
-        data = add_instances(outcome.data, document)
+        data = add_instances(outcome.data, round_input)
         await run_due_timers()
         text, limit = canonical_of_decoded(data), self.node.settings.scheduler.max_schedule
         if len(text) > limit:
@@ -531,9 +532,9 @@ def _metrics_pause_s(interval_s: float, took_s: float) -> float:
     return max(interval_s - took_s, min(PAUSE * took_s, _METRICS_PAUSE_MAX_S))
 
 
-def _input_text(document: dict[str, Any]) -> msgspec.Raw:
+def _input_text(round_input: RoundInput) -> msgspec.Raw:
     try:
-        return as_json(document)
+        return as_json(round_input)
     except (ValueError, TypeError, msgspec.MsgspecError) as error:
         raise SchedulerFailed(f"the scheduler's input cannot be written: {error}") from error
 

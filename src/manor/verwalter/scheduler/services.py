@@ -24,6 +24,8 @@ from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX, TUNNEL, allocate, routable_ipv4
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.network.service_map import InstanceIp
+from manor.model.reports import Instance
+from manor.model.round_input import InputNode, RoundInput
 from manor.model.schedule import count_of, entries, found_at
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
@@ -48,16 +50,17 @@ class _Declared(msgspec.Struct, frozen=True):
 
 
 class _Host(msgspec.Struct, frozen=True):
-    instances: Mapping[str, Any] | None  # None: the node has not reported
+    instances: Mapping[str, Instance] | None  # None: the node has not reported
     is_preferred: bool
     is_unmanaged: bool = False  # it may not have heard that an instance is to stop
 
 
 _NO_BACKEND: Final = lithos.Backend()
+_NOT_REPORTED: Final = Instance(state="", since=0)
 
 
-def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `network` of the schedule `data`; empty if it has no use for one. `document` is the round's input.
+def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, Any]:
+    """Return the `network` of the schedule `data`; empty if it has no use for one.
 
     A service that cannot be provided is left out, with the reason under `errors`.
     """
@@ -88,9 +91,9 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
                     data_requests[sandbox] = msgspec.convert(part["data_request"], DataRequest)
     if not declared and not errors and not successions and not data_requests:
         return {}
-    parents = _previous_maps(document.get("parents") or ())
+    parents = _previous_maps(round_input.parents)
     previous = _first_wins(parent.services for parent in parents)
-    declared = {name: _with_moves(service, previous.get(name), document["now"]) for name, service in declared.items()}
+    declared = {name: _with_moves(service, previous.get(name), round_input.now) for name, service in declared.items()}
     has_overlay = any(declaration.networks for declaration in declared.values())
     previous_numbers = _numbers_of(previous)
     numbers = allocate(declared, previous_numbers, lithos.SERVICE_NUMBERS)
@@ -101,15 +104,15 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         f"{name}:{port}": number for name, service in previous.items() for port, number in service.ports.items()
     }
     node_ports = allocate(port_names, previous_tunnel | previous_ports, lithos.NODE_PORTS)
-    placed, services, hosts = _placed(data), {}, _living_hosts(data, document)
-    dead = (document.get("nodes") or {}).keys() - hosts.keys()
+    placed, services, hosts = _placed(data), {}, _living_hosts(data, round_input)
+    dead = round_input.nodes.keys() - hosts.keys()
     for name, declaration in declared.items():
         ports = {port: node_ports[key] for port in declaration.ports if (key := f"{name}:{port}") in node_ports}
         if len(ports) < len(declaration.ports):
             errors[name] = f"all {len(lithos.NODE_PORTS)} node ports are in use; remove unused `listen` ports"
         if (ports or declaration.networks) and name in numbers:
             before = previous[name].backends if name in previous else {}
-            backends = _backends(declaration.sandbox, placed.get(name, {}), before, hosts, document["now"])
+            backends = _backends(declaration.sandbox, placed.get(name, {}), before, hosts, round_input.now)
             if declaration.networks:
                 backends = {
                     host: _with_addresses(
@@ -143,12 +146,12 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
     for name, service in services.items():
         allowed, awaits_availability = _allowed_pause(data, name)
         services[name] = with_pause(
-            service, previous.get(name), allowed, reports, document["now"], awaits_availability=awaits_availability
+            service, previous.get(name), allowed, reports, round_input.now, awaits_availability=awaits_availability
         )
-    nodes = _nodes(document.get("nodes") or {}, parents, has_overlay=has_overlay)
+    nodes = _nodes(round_input.nodes, parents, has_overlay=has_overlay)
     if has_overlay and len(nodes) > len(lithos.SUBNET_NUMBERS):
         errors["all roles"] = f"only {len(lithos.SUBNET_NUMBERS)} nodes get a subnet; forget the dead ones"
-    generation, confirmed = number_map(services, parents, document.get("nodes") or {})
+    generation, confirmed = number_map(services, parents, round_input.nodes)
     result = lithos.ServiceMap(
         version=1,
         nodes=nodes,
@@ -161,7 +164,7 @@ def service_map(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[st
         successions=successions,
         data_requests=data_requests,
     )
-    held = (route for parent in document.get("parents") or () for route in scheduled_routes(parent))
+    held = (route for parent in round_input.parents for route in scheduled_routes(parent))
     wanted = (route for name in services for route in declared[name].routes)
     active = (route for route in wanted if str(route) not in declared[route.service].standby_routes)
     routes, refused = grant(active, held, read_allowed_domains(data))
@@ -229,7 +232,7 @@ def _allowed_pause(data: Mapping[str, Any], service: str) -> tuple[lithos.Pause 
 
 
 def _nodes(
-    nodes: Mapping[str, Any], parents: Sequence[lithos.ServiceMap], *, has_overlay: bool
+    nodes: Mapping[str, InputNode], parents: Sequence[lithos.ServiceMap], *, has_overlay: bool
 ) -> dict[str, lithos.ClusterNode]:
     previous = _first_wins(
         {host: node.subnet for host, node in parent.nodes.items() if node.subnet is not None} for parent in parents
@@ -237,7 +240,7 @@ def _nodes(
     subnets = allocate(sorted(nodes), previous, lithos.SUBNET_NUMBERS) if has_overlay else {}
     return {
         host: lithos.ClusterNode(
-            address=routable_ipv4(node.get("address")), dead=node.get("state") == "dead", subnet=subnets.get(host)
+            address=routable_ipv4(node.address), dead=node.state == "dead", subnet=subnets.get(host)
         )
         for host, node in nodes.items()
     }
@@ -305,16 +308,15 @@ def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
     return found
 
 
-def _living_hosts(data: Mapping[str, Any], document: Mapping[str, Any]) -> dict[str, _Host]:
+def _living_hosts(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, _Host]:
     return {
         host: _Host(
-            None if node.get("report") is None else node["report"].get("instances") or {},
-            node.get("state") != "suspect"
-            and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance",
-            node.get("state") == "unmanaged",
+            None if node.report is None else node.report.instances or {},
+            node.state != "suspect" and found_at(data, "state", "_cluster", "modes", host, "mode") != "maintenance",
+            node.state == "unmanaged",
         )
-        for host, node in (document.get("nodes") or {}).items()
-        if node.get("state") != "dead"
+        for host, node in round_input.nodes.items()
+        if node.state != "dead"
     }
 
 
@@ -358,7 +360,7 @@ def _backend(
     else:
         for entry, count in counts.items():
             for index in range(count):
-                ready += instances.get(f"{sandbox}/{entry}.{index}", {}).get("state") == "ready"
+                ready += instances.get(f"{sandbox}/{entry}.{index}", _NOT_REPORTED).state == "ready"
     if names == previous.entries and ready == previous.ready and not previous.draining and not previous.standby:
         return previous
     draining = {
@@ -375,7 +377,7 @@ def _may_still_run(entry: str, host: _Host, removed_ms: int) -> bool:
     if host.instances is None:
         return is_recent
     own = (instance for name, instance in host.instances.items() if name.rpartition(".")[0] == entry)
-    return any(is_recent or instance.get("state") == "stopping" for instance in own)
+    return any(is_recent or instance.state == "stopping" for instance in own)
 
 
 def _with_addresses(
@@ -407,7 +409,7 @@ def _listens(
                 return True
             continue
         entries = (*backend.entries, *backend.draining)
-        if any(instances.get(f"{sandbox}/{entry}.0", {}).get("listening") for entry in entries):
+        if any(instances.get(f"{sandbox}/{entry}.0", _NOT_REPORTED).listening for entry in entries):
             return True
     return False
 
@@ -421,9 +423,7 @@ def _was_never_ready(backends: Mapping[str, lithos.Backend], previous: lithos.Se
     return not was_ready and not any(backend.ready for backend in backends.values())
 
 
-def _addresses(instances: Mapping[str, Any], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
-    reported = (instances.get(name, {}) for name in names)
-    addresses = (
-        routable_ipv4(instance.get("overlay_address")) for instance in reported if instance.get("state") in states
-    )
+def _addresses(instances: Mapping[str, Instance], names: Iterable[str], states: tuple[str, ...]) -> tuple[str, ...]:
+    reported = (instances[name] for name in names if name in instances)
+    addresses = (routable_ipv4(instance.overlay_address) for instance in reported if instance.state in states)
     return tuple(sorted(filter(None, addresses)))

@@ -27,6 +27,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.loader import load_file
 from manor.config.units import Duration, Range
+from manor.model.round_input import RoundInput, salvage
 from manor.model.schedule import Outcome, count_of, entries, hash_of, parse_result
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import add_instances
@@ -170,7 +171,7 @@ class ClusterSimulation:
         document = self._input()
         result = self._run(document, False)
         outcome = parse_result(result.schedule)
-        outcome = msgspec.structs.replace(outcome, data=add_instances(outcome.data, document))
+        outcome = msgspec.structs.replace(outcome, data=add_instances(outcome.data, salvage(document, RoundInput)))
         self.actions = {}
         if hash_of(outcome.data) != self._hash:
             self._hash, self._timestamp = hash_of(outcome.data), self.now

@@ -27,6 +27,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel import namespaces, process, syscalls
 from manor.kernel.threads import preload_msgspec_types
+from manor.model.round_input import RoundInput
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources, engine_of, load
 
 LENGTH_BYTES: Final = 4
@@ -194,7 +195,7 @@ def _child(run: Run, request: RunRequest, limits: Load, result: int) -> None:
 def _answer(run: Run, ask: RunRequest, limits: Load, alive: list[object]) -> bytes | RunFailed:
     """Return the encoded RunSucceeded, or the failure."""
     try:
-        document = msgspec.json.decode(ask.document)
+        document = _decode_input(ask.document, limits.sources)
         result = run(document, ask.explain)
         alive += document, result
         answer = msgspec.json.encode(RunSucceeded(result=result))
@@ -209,6 +210,15 @@ def _answer(run: Run, ask: RunRequest, limits: Load, alive: list[object]) -> byt
     if len(answer) > limits.result_bytes_max:
         return RunFailed(error=f"scheduler exceeded its limit of {limits.result_bytes_max >> 20} MiB for a schedule")
     return answer
+
+
+def _decode_input(text: msgspec.Raw, sources: Sources) -> Any:
+    """Decode a round's input: straight into structs for the built-in engine, which is faster than by way of dicts."""
+    engine, _ = engine_of(sources)
+    if engine.name == "roles":
+        with contextlib.suppress(msgspec.ValidationError):  # the engine salvages what it can
+            return msgspec.json.decode(text, type=RoundInput)
+    return msgspec.json.decode(text)
 
 
 def _too_much_memory(limits: Load) -> str:

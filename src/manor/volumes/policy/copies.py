@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.volumes.operation import Operation, running_on
-from manor.volumes.pin import ContinuousBackup, OffSiteBackup, State, VolumePin
+from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy.facts import NodeFacts
 from manor.volumes.replication import HeldVolume
 from manor.volumes.status import Observation, VolumeStatus
@@ -146,9 +145,7 @@ def _with_continuous_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFa
     node = nodes.get(pin.host)
     if node is None or not has_copy(node, key):
         return pin
-    reported = node.continuous_backups.get(key)
-    continuous = None if reported is None else msgspec.convert(reported, ContinuousBackup)
-    return replace(pin, continuous=continuous, is_repository_local=node.is_repository_local)
+    return replace(pin, continuous=node.continuous_backups.get(key), is_repository_local=node.is_repository_local)
 
 
 def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> VolumePin:
@@ -158,7 +155,7 @@ def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFact
         pin = replace(pin, off_site=None)
     if node is None or key not in node.off_site_backups:
         return pin
-    backup = msgspec.convert(node.off_site_backups[key], OffSiteBackup)
+    backup = node.off_site_backups[key]
     is_of_earlier_volume = pin.id not in ("", backup.volume_id)
     is_of_earlier_stay = pin.off_site is not None and backup.ts < min(pin.off_site.ts, pin.began_at)
     if pin.off_site is not None and backup.generation and pin.off_site.generation:

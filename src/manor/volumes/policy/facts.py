@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Protocol
+from typing import Protocol
 
 from msgspec import Struct, UnsetType
 
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import ContinuousBackup, OffSiteBackup, VolumePin
 from manor.volumes.replication import PoolHealth, StorageReport
 
 
@@ -49,11 +49,11 @@ class NodeFacts(Protocol):
     @property
     def abandoned_locks(self) -> Collection[str]: ...
     @property
-    def off_site_backups(self) -> Mapping[str, Any]: ...
+    def off_site_backups(self) -> Mapping[str, OffSiteBackup]: ...
     @property
     def repository_since(self) -> int: ...
     @property
-    def continuous_backups(self) -> Mapping[str, Any]: ...
+    def continuous_backups(self) -> Mapping[str, ContinuousBackup]: ...
     @property
     def is_repository_local(self) -> bool: ...
     @property

@@ -22,6 +22,7 @@ from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import local_hosts
+from manor.model.schedule_parts import ScheduledJob
 from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 
@@ -280,9 +281,9 @@ def blocking_run(role: RoleRound, name: str) -> str | None:
     return None
 
 
-def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]:
-    """Return the scheduler's part of a `JobInfo`."""
-    info = {"schedule": schedule, "next_at": role.next_runs.get(name)}
+def describe_job(role: RoleRound, name: str, schedule: str | None) -> ScheduledJob:
+    """Return when a command runs next, and what holds up a due run."""
+    info = ScheduledJob(schedule=schedule, next_at=role.next_runs.get(name))
     known = role.state.cron.get(name)
     if known is None or name not in role.next_runs or name not in role.declaration.commands:
         return info
@@ -291,10 +292,10 @@ def describe(role: RoleRound, name: str, schedule: str | None) -> dict[str, Any]
         if role.now < reported_at:
             role.wake(reported_at)
         else:
-            info["unplaced_reason"] = why_not_startable(role, name, role.state.slot)
+            info = msgspec.structs.replace(info, unplaced_reason=why_not_startable(role, name, role.state.slot))
     blocker = blocking_run(role, name)
     if blocker is not None and role.state.runs[blocker].abandoned:
-        info["waits_for_node"] = role.state.runs[blocker].host
+        info = msgspec.structs.replace(info, waits_for_node=role.state.runs[blocker].host)
     return info
 
 

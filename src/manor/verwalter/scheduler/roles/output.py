@@ -1,4 +1,8 @@
-"""Build a role's part of the schedule: its status, its entries on each node, and the reasons for `explain`."""
+"""Build a role's part of the schedule: its status, its entries on each node, and the reasons for `explain`.
+
+The status is built from the structs that its readers decode. It then becomes a document, because it shares result
+namespace with the role's `vars`, and templates read both.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +11,17 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
+from msgspec import UNSET
 
 from manor.delivery.project_section import PROJECT_KEY
+from manor.model import responses
+from manor.model.data_observation import DataRequest
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.responses import Phase
 from manor.model.role_errors import RoleError
-from manor.model.role_state import Failure, Setup, plain
+from manor.model.role_state import Failure, Setup
 from manor.model.rules import pacing
 from manor.model.rules.daemon_ports import listening_ports, routes_with_ports
 from manor.model.rules.handover import is_predecessor, moved_ports, standby_routes
@@ -24,6 +31,8 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
+from manor.model.schedule_parts import BackupCommand, DeclaredVolume, RestoreCommand, RolePart
+from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
@@ -36,6 +45,7 @@ from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.unready_successors import awaits_fix
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
+from manor.volumes.stores import Succession
 
 SETTLED_MS: Final = 5_000  # time for a node to render a schedule and report the restarts
 
@@ -52,6 +62,29 @@ class Part:
     queries: dict[str, str] = field(default_factory=dict)
 
 
+class _Details(RolePart, frozen=True, kw_only=True):
+    """The fields of a role that are left out of the schedule when empty."""
+
+    # These are read as `responses.RoleInfo`.
+    up_timeout_s: float | None
+    bad_versions: dict[str, str]
+    failed_versions: dict[str, responses.FailedVersion]
+    unplaced_reasons: dict[str, str]
+    volume_waits: dict[str, VolumeWait]
+    missing_daemons: dict[str, str]
+    given_up: dict[str, str] | None
+    restart_error: str | None
+    with_: list[str] = msgspec.field(name="with")
+
+    # `scheduler/services.py` derives the service map from these.
+    services: dict[str, dict[str, Any]]
+    allowed_pauses: dict[str, dict[str, Any]]
+    successions: dict[str, Succession]
+    networks: list[str]
+    data_request: DataRequest | None
+    upcoming_images: list[str]
+
+
 def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
     """Return the role's output for this round. `newest` is the previous schedule."""
     declaration, versions, state = role.declaration, role.versions, role.state
@@ -62,25 +95,29 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
     alive = [name for name in versions.newest_first if name in newest_ones or name in named]
     templates = _old_templates(role, newest)
     images = {image for name in alive for image in versions.usable[name].images}
-    images |= {one.image for slot in state.slots.values() for one in (*slot.daemons.values(), *slot.commands.values())}
+    images |= {
+        setup.image for slot in state.slots.values() for setup in (*slot.daemons.values(), *slot.commands.values())
+    }
     part: dict[str, Any] = {
         **declaration.vars,
         "template": declaration.template,
         "sandbox": role.sandbox,
         "version": state.version,
         "versions": alive,
-        "unplaced": {key: one.unplaced for key, one in placed.items() if one.unplaced},
+        "unplaced": {key: result.unplaced for key, result in placed.items() if result.unplaced},
         "info": {"title": declaration.title or role.name},
     }
     part.setdefault("rollback_to", rollback_target(role))
-    part = {key: value for key, value in _details(role, placed).items() if value} | part  # `vars` may use these names
+    # Unlike `to_builtins`, JSON turns tuples into lists. `vars` of the same names take precedence.
+    details = msgspec.json.decode(msgspec.json.encode(_details(role, placed)))
+    part = {key: value for key, value in details.items() if value} | part
     release = versions.usable.get(state.version)
     if release is not None and (project := release.project):
         part["info"][PROJECT_KEY] = msgspec.to_builtins(project)
     if state.update is None and state.rejected_setups:
         part["info"]["error"] = RoleError.DECLARATION_ROLLED_BACK.value
     if state.update is not None:
-        part["update"] = _update(role)
+        part["update"] = msgspec.to_builtins(_update(role))
     elif role.waits_for:
         part["waits_for"] = role.waits_for
     nodes = {
@@ -89,7 +126,7 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         if host in role.nodes and role.nodes[host].state != "dead"
     }
     reasons = _reasons(role, placed, newest) if explain else {}
-    return Part(part, nodes, plain(state), sorted(images), reasons, metric_queries(role))
+    return Part(part, nodes, msgspec.to_builtins(state), sorted(images), reasons, metric_queries(role))
 
 
 def removed_part(role: RoleRound) -> Part:
@@ -108,7 +145,9 @@ def removed_part(role: RoleRound) -> Part:
         "info": {"title": f"{role.name} (removed)"}, **({"declared_by": "release"} if role.from_release else {}),
     }  # fmt: skip
     return Part(
-        variables, {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts}, plain(state)
+        variables,
+        {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts},
+        msgspec.to_builtins(state),
     )
 
 
@@ -125,8 +164,7 @@ def metric_queries(role: RoleRound) -> dict[str, str]:
     )
 
 
-def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
-    """Return fields of the role that are left out of the schedule when empty."""
+def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
     declaration, state = role.declaration, role.state
     current = role.versions.usable.get(state.version) or state.slots[state.slot]
     schedules = {name: command.schedule for name, command in declaration.commands.items()}
@@ -134,57 +172,64 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> dict[str, Any]:
         schedules |= dict.fromkeys(backups.job_names(volume) if backup.schedule else (), backup.schedule)
     contained = ", ".join(f"`{name}`" for name in sorted(current.daemons))
     up_timeout_s = declaration.update.up_timeout
-    return {
-        "up_timeout_s": up_timeout_s if up_timeout_s > Update().up_timeout else None,
-        "bad_versions": dict(role.versions.bad),
-        "failed_versions": {version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
-        "unplaced_reasons": {key: _why_unplaced(one) for key, one in placed.items() if one.unplaced},
-        "per_node": sorted(role.hosts),
-        "volume_waits": {
-            key: msgspec.to_builtins(one.location.wait)
-            for key, one in placed.items()
-            if one.unplaced and one.location is not None and one.location.wait is not None
+    return _Details(
+        up_timeout_s=up_timeout_s if up_timeout_s > Update().up_timeout else None,
+        bad_versions=dict(role.versions.bad),
+        failed_versions={version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
+        unplaced_reasons={key: _why_unplaced(result) for key, result in placed.items() if result.unplaced},
+        per_node=sorted(role.hosts),
+        volume_waits={
+            key: result.location.wait
+            for key, result in placed.items()
+            if result.unplaced and result.location is not None and result.location.wait is not None
         },
-        "missing_daemons": {
+        missing_daemons={
             key: f"version {state.version} has {f'only {contained}' if contained else 'no daemons'}"
             for key in declaration.daemons
             if all(key not in slot.daemons for slot in state.slots.values())
         },
-        "jobs": {name: jobs.describe(role, name, text) for name, text in schedules.items()},
-        "migrations": migrations_of(role),
-        "unmigrated_volumes": unmigrated_volumes(role),
-        "no_backup": list(declaration.no_backup),
-        "volume_options": msgspec.to_builtins(declaration.volumes),
-        "backup_commands": {
-            volume: {"node": found[0], "instance": found[1], "command": list(one.command)}
-            for volume, one in declaration.backups.items()
-            if one.command and (found := backups.backup_instance(role, volume, one))
+        jobs={name: jobs.describe_job(role, name, text) for name, text in schedules.items()},
+        migrations=migrations_of(role),
+        unmigrated_volumes=unmigrated_volumes(role),
+        no_backup=list(declaration.no_backup),
+        volume_options={
+            name: DeclaredVolume(replicated=volume.replicated, size=volume.size)
+            for name, volume in declaration.volumes.items()
         },
-        "backup_restores": {
-            volume: {"daemons": backups.backup_daemons(role, volume, one), "command": list(one.restore)}
-            for volume, one in declaration.backups.items()
-            if one.command or one.restore
+        backup_commands={
+            volume: BackupCommand(node=found[0], instance=found[1], command=list(backup.command))
+            for volume, backup in declaration.backups.items()
+            if backup.command and (found := backups.backup_instance(role, volume, backup))
         },
-        "setup_only": role.is_setup_release(state.version),
-        "given_up": role.wrong_ports if role.candidate_slot else None,
-        "restart_error": state.restart_error,
-        "maintenance_services": sorted(filter(state.maintenance.covers, declaration.daemons)),
-        "declared_by": "release" if role.from_release else None,
-        "with": list(declaration.with_),
-        "volumes": pinned_hosts(role),
-        "services": _services(role),
-        "allowed_pauses": _allowed_pauses(role),
-        "successions": msgspec.json.decode(msgspec.json.encode(successions(role))),
-        "networks": list(declaration.networks),
-        "data_request": msgspec.json.decode(msgspec.json.encode(data_request(role))),
-        "upcoming_images": sorted(set(upcoming_images(role).values())),
-    }
+        backup_restores={
+            volume: RestoreCommand(daemons=backups.backup_daemons(role, volume, backup), command=list(backup.restore))
+            for volume, backup in declaration.backups.items()
+            if backup.command or backup.restore
+        },
+        setup_only=role.is_setup_release(state.version),
+        given_up=role.wrong_ports if role.candidate_slot else None,
+        restart_error=state.restart_error,
+        maintenance_services=sorted(filter(state.maintenance.covers, declaration.daemons)),
+        declared_by="release" if role.from_release else None,
+        with_=list(declaration.with_),
+        volumes=pinned_hosts(role),
+        services=_services(role),
+        allowed_pauses=_allowed_pauses(role),
+        successions=successions(role),
+        networks=list(declaration.networks),
+        data_request=data_request(role),
+        upcoming_images=sorted(set(upcoming_images(role).values())),
+    )
 
 
-def _describe_failure(failure: Failure) -> dict[str, Any]:
-    details = {"manual": failure.manual, "cannot_start": failure.cannot_start, "dead_nodes": failure.dead_nodes}
-    given = {name: value for name, value in details.items() if value}
-    return {"reason": failure.reason, "entries": failure.entries, **given}
+def _describe_failure(failure: Failure) -> responses.FailedVersion:
+    return responses.FailedVersion(
+        reason=failure.reason,
+        entries=failure.entries,
+        manual=failure.manual or UNSET,
+        cannot_start=failure.cannot_start or UNSET,
+        dead_nodes=failure.dead_nodes or UNSET,
+    )
 
 
 def _why_unplaced(placed: Placed) -> str:
@@ -217,8 +262,7 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
                 for option, texts in lists.items():
                     if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):  # the serving version's first
                         found[key][option] = merged
-                declared = msgspec.json.decode(msgspec.json.encode(routes_with_ports(daemon, setup)))
-                routes = [*known.get("routes", ()), *declared]
+                routes = [*known.get("routes", ()), *routes_with_ports(daemon, setup)]
                 if routes:
                     found[key]["routes"] = routes
     for key, standby in standby_routes(role).items():
@@ -228,7 +272,7 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
         if moves:
             service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
         if expected := _expected_ports_by_entry(role, key):
-            service["expected_ports"] = msgspec.json.decode(msgspec.json.encode(expected))
+            service["expected_ports"] = expected
     if any("routes" in service for service in found.values()):
         for service in found.values():
             hide_from_old_leaders(service)
@@ -262,31 +306,27 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     }
 
 
-def _update(role: RoleRound) -> dict[str, Any]:
+def _update(role: RoleRound) -> responses.Update:
     update, steps = role.state.update, role.declaration.steps
     assert update is not None
     step = steps[update.step] if update.step < len(steps) else rollout.EVERYTHING
-    shown: dict[str, Any] = {
-        "from": role.state.slots[update.source].version,
-        "to": role.state.slots[update.target].version,
-        "step": f"run {step.run}" if step.run is not None else f"share {step.share:g}%",
-        "direction": "backward" if update.phase is Phase.REVERTING else "forward",
-        "paused": update.is_paused,
-        "waits_for": role.waits_for,
-    }
-    if update.rollback:
-        shown["rollback"] = True
-    if update.is_holding:
-        shown["holding"] = True
-    if update.kept_because is not None and update.phase is not Phase.REVERTING:
-        shown |= {"unready": update.unready, "kept_because": update.kept_because}
-        if update.unready is not None:
-            shown["unready_entry"] = role.entry(update.unready, update.target)
-    if awaits_fix(role):
-        shown["awaits_fix"] = True
-    if (daemon := overdue_daemon(role)) is not None:
-        shown["overdue"] = daemon
-    return {**shown, "reason": update.reason} if update.reason else shown
+    shown = responses.Update(
+        from_=role.state.slots[update.source].version,
+        to=role.state.slots[update.target].version,
+        step=f"run {step.run}" if step.run is not None else f"share {step.share:g}%",
+        direction="backward" if update.phase is Phase.REVERTING else "forward",
+        paused=update.is_paused,
+        waits_for=role.waits_for,
+        reason=update.reason or UNSET,
+        rollback=update.rollback or UNSET,
+        holding=update.is_holding or UNSET,
+        awaits_fix=awaits_fix(role) or UNSET,
+        overdue=overdue_daemon(role) or UNSET,
+    )
+    if update.unready is None or update.kept_because is None or update.phase is Phase.REVERTING:
+        return shown
+    entry = role.entry(update.unready, update.target)
+    return msgspec.structs.replace(shown, unready=update.unready, unready_entry=entry, kept_because=update.kept_because)
 
 
 def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
@@ -308,8 +348,12 @@ def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
     part: dict[str, Any] = {
         "daemons": daemons,
         "commands": {
-            name: {"image": one.image, "config": one.config, **({"variables": one.variables} if one.variables else {})}
-            for name, one in sorted(commands.items())
+            name: {
+                "image": setup.image,
+                "config": setup.config,
+                **({"variables": setup.variables} if setup.variables else {}),
+            }
+            for name, setup in sorted(commands.items())
         },
         "active": state.slot,
     }
@@ -338,10 +382,12 @@ def _entries(role: RoleRound, key: str, slot: str, setup: Setup, host: str, coun
         return {role.entry(key, slot): entry}
     return {
         role.entry(key, slot, int(index)): {
-            **entry, "instances": 1, "variables": {**setup.variables, **{name: str(port) for name, port in one.items()}}
+            **entry,
+            "instances": 1,
+            "variables": {**setup.variables, **{name: str(port) for name, port in own_ports.items()}},
         }
-        for index, one in ports.items()
-    }  # fmt: skip
+        for index, own_ports in ports.items()
+    }
 
 
 # A changed template.
@@ -398,25 +444,25 @@ def _old_templates(role: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]
 def _reasons(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any]) -> dict[str, Any]:
     before: Any = found_at(newest, "state", role.name, "place") or {}
     daemons = {}
-    for key, one in placed.items():
-        versions = {slot: role.state.slots[slot].version for slot in one.slots if slot in role.state.slots}
+    for key, result in placed.items():
+        versions = {slot: role.state.slots[slot].version for slot in result.slots if slot in role.state.slots}
         daemons[key] = {
             "wanted": role.total(key),
             "why": role.why[key],
             **({"per_node": max(role.hosts[key].values(), default=0)} if key in role.hosts else {}),
             "versions": {
-                versions[slot]: sum(counts.values()) for slot, counts in one.slots.items() if slot in versions
+                versions[slot]: sum(counts.values()) for slot, counts in result.slots.items() if slot in versions
             },
             "nodes": {
                 f"{host}/{role.entry(key, slot)}": "kept"
                 if before.get(key, {}).get(slot, {}).get(host, 0) >= count
                 else _why_here(role.declaration.daemons[key], role.nodes[host])
-                for slot, counts in one.slots.items()
+                for slot, counts in result.slots.items()
                 for host, count in counts.items()
                 if host in role.nodes
             },
-            "unplaced": one.unplaced,
-            "excluded": dict(sorted(one.excluded.items())),
+            "unplaced": result.unplaced,
+            "excluded": dict(sorted(result.excluded.items())),
         }
     return {"daemons": daemons, "waits_for": role.waits_for}
 

@@ -22,8 +22,8 @@ from manor.model import cluster_actions
 from manor.model.actions import Action, ActionResult
 from manor.model.declaration import Declaration, Pin, Role, read_declaration
 from manor.model.role_errors import RoleError
-from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role, plain, read_parents
-from manor.model.round_input import InputNode, salvage
+from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role
+from manor.model.round_input import RoundInput, salvage
 from manor.model.rules.new_volumes import pin_volumes
 from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import Node, resolve_nodes
@@ -35,7 +35,7 @@ from manor.model.rules.starts import describe_stabilization
 from manor.model.schedule import found_at
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import instances_of
-from manor.verwalter.scheduler.engines import Result, Run, Sources
+from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources
 from manor.verwalter.scheduler.roles import (
     auto_update,
     backups,
@@ -88,12 +88,17 @@ def load(sources: Sources) -> Run:
     """
     declaration = read_declaration(sources.files["roles.yaml"], f"{sources.directory}/roles.yaml")
     preload_role_readers()
-    msgspec.json.Decoder(InputNode)
+    msgspec.json.Decoder(RoundInput)  # prepares the types once, before the worker forks
     return lambda document, explain: run_round(declaration, document, explain=explain)
 
 
-def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain: bool = False) -> Result:
-    current = _Round(declaration, document, explain=explain)
+def run_round(declaration: Declaration, document: RoundInput | Mapping[str, Any], *, explain: bool = False) -> Result:
+    """Decode the input, unless the worker has done so, and run one round on it. Raises SchedulerFailed."""
+    try:
+        round_input = salvage(document, RoundInput)
+    except msgspec.ValidationError as error:
+        raise SchedulerFailed(f"the scheduler's input is invalid: {error}") from error
+    current = _Round(declaration, round_input, explain=explain)
     for name in current.names:
         with current.isolated(name):
             current.prepare(name)
@@ -104,25 +109,27 @@ def run_round(declaration: Declaration, document: Mapping[str, Any], *, explain:
     return current.finish()
 
 
-def _volumes_in_force(document: Mapping[str, Any]) -> list[Parent]:
+def _volumes_in_force(round_input: RoundInput) -> list[Parent]:
     """Return a parent with only the current pins if a schedule is being restored, because its own are older."""
-    state = document.get("volume_state")
-    return [] if state is None else [Parent("", 0, {"state": {CLUSTER: state}})]
+    state = round_input.volume_state
+    return [] if state is msgspec.UNSET else [Parent("", 0, {"state": {CLUSTER: state}})]
 
 
 class _Round:
     """The working table of one round; discarded at its end."""
 
-    def __init__(self, declaration: Declaration, document: Mapping[str, Any], *, explain: bool) -> None:
-        self.declaration, self.document, self.explain = declaration, document, explain
-        self.now = int(document["now"])
-        self.parents = read_parents(document)
+    def __init__(self, declaration: Declaration, round_input: RoundInput, *, explain: bool) -> None:
+        self.declaration = declaration
+        self.input = round_input
+        self.explain = explain
+        self.now = round_input.now
+        self.parents = round_input.sorted_parents()
         self.newest: Mapping[str, Any] = self.parents[0].data if self.parents else {}
-        self.cluster = merge_cluster([*_volumes_in_force(document), *self.parents])
+        self.cluster = merge_cluster([*_volumes_in_force(round_input), *self.parents])
         self._merged_pins = dict(self.cluster.volumes)
-        given_up = [name for name in document.get("given_up", ()) if name not in self.cluster.forgotten]
+        given_up = [name for name in round_input.given_up or () if name not in self.cluster.forgotten]
         self.cluster.forget(given_up, self.now)
-        self.majority = bool(document["partition"]["majority"])
+        self.majority = round_input.partition.majority
         self.rounds: dict[str, RoleRound] = {}
         self.removed: dict[str, RoleRound] = {}
         self.parts: dict[str, Part] = {}
@@ -132,14 +139,10 @@ class _Round:
         self.next_run = self.now + 86_400_000
         self.nodes: dict[str, Node] = {}
         self.ports = PortAllocator(self.rounds, self.cluster, self.now)
-        self.runtime: Mapping[str, Any] = document.get("runtime") or {}
-        self._input_nodes = salvage(document["nodes"], dict[str, InputNode])
-        self.deployed = {
-            host: node.report.schedule if node.report else None for host, node in self._input_nodes.items()
-        }
+        self.deployed = {host: node.report.schedule if node.report else None for host, node in self.input.nodes.items()}
         self.only_parent = self.parents[0].hash if len(self.parents) == 1 else None
         self.up_to_date = frozenset(host for host, hash in self.deployed.items() if hash and hash == self.only_parent)
-        self.members = document["partition"].get("total", len(self.deployed))
+        self.members = round_input.partition.total or len(self.deployed)
         self.names = [*declaration.roles, *self._declared_by_releases()]
         self.read_nodes()
 
@@ -149,7 +152,7 @@ class _Round:
         The state counts too: a new leader may not have their releases yet.
         """
         found = set()
-        for name, releases in self.runtime.items() if self.document.get("roles_from_releases") else ():
+        for name, releases in self.input.runtime.items() if self.input.roles_from_releases else ():
             if isinstance(releases, Mapping) and any(found_at(one, "role") is not None for one in releases.values()):
                 found.add(name)
         for parent in self.parents:
@@ -178,7 +181,7 @@ class _Round:
             self.parts[name] = self._as_before(name, reason)
             self._frozen.add(name)
             for key in self.answers:
-                if found_at(self.document, "actions", key, "role") == name:
+                if found_at(self.input.actions, key, "role") == name:
                     self.answers[key] = {"ok": False, "error": f"`{name}` is frozen: {reason}"}
             if (role := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
                 role.state, role.complete = state, False  # its ports and jobs stay as they were
@@ -192,7 +195,7 @@ class _Round:
 
     def read_nodes(self) -> None:
         """Read the nodes. Call it again after actions, which may have changed their modes."""
-        nodes = resolve_nodes(self.declaration, self._input_nodes, self.cluster.modes, self.now)
+        nodes = resolve_nodes(self.declaration, self.input.nodes, self.cluster.modes, self.now)
         self.nodes = {host: node for host, node in nodes.items() if host not in self.cluster.forgotten}
         for role in self.rounds.values():
             role.nodes = self.nodes
@@ -242,9 +245,9 @@ class _Round:
     def prepare(self, name: str) -> None:
         """Load the role's state, or start it on its first version."""
         from_release, declaration = name not in self.declaration.roles, self.declaration.roles.get(name, Role())
-        if from_release and not self.document.get("roles_from_releases"):
+        if from_release and not self.input.roles_from_releases:
             raise ManorError("a release declares it, but `roles-from-releases` is off in the leader's verwalter.yaml")
-        versions = read_releases(self.runtime.get(declaration.runtime or name))
+        versions = read_releases(self.input.runtime.get(declaration.runtime or name))
         if from_release:
             versions = declaring_versions(versions)
         state = self._merged_state(name)
@@ -258,9 +261,9 @@ class _Round:
         role = RoleRound(
             name=name, role=declaration, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
             state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
-            values=self.document["metrics"], troubles=self.document["metrics_errors"], changes=self.changes,
+            values=self.input.metrics, troubles=self.input.metrics_errors, changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
-            awaits_majority=not self.document["partition"].get("minority_allowed", True),
+            awaits_majority=self.input.partition.minority_allowed is False,
             deleted_volumes=self.cluster.deleted_volumes, previous_schedule=self.newest,
         )  # fmt: skip
         role.state.clock_shift_ms = self.cluster.clock_shift_ms
@@ -294,7 +297,7 @@ class _Round:
         self.parts[role.name] = removed_part(role)
 
     def apply_actions(self) -> None:
-        given: Mapping[str, Any] = self.document.get("actions") or {}
+        given = self.input.actions
         for key in sorted(given, key=lambda key: (int(key) if key.isdigit() else 0, key)):
             self.answers[key] = {"ok": False}
             name = found_at(given[key], "role")
@@ -320,7 +323,7 @@ class _Round:
         if isinstance(action, cluster_actions.AllowDomain):
             text = operator_actions.allow_domain(self.cluster, action, self.now)
         elif isinstance(action, cluster_actions.NodeAction):
-            text = NodeActions(self.cluster, self.nodes, self.document.get("outsiders", {}), self.now).apply(action)
+            text = NodeActions(self.cluster, self.nodes, self.input.outsiders or {}, self.now).apply(action)
         else:
             text = self._apply_to_volume(action)
         if isinstance(action, cluster_actions.CheckVolumeMove):
@@ -368,9 +371,8 @@ class _Round:
         self.changes.append(f"{action.role}: {text}{author}")
 
     def _coordinator(self) -> Coordinator:
-        epoch = self.document.get("epoch", 0)
         return volume_operations.make_coordinator(
-            self.cluster, self.nodes, self.up_to_date, members=self.members, now=self.now, epoch=epoch
+            self.cluster, self.nodes, self.up_to_date, members=self.members, now=self.now, epoch=self.input.epoch
         )
 
     def _volume_actions(self) -> volume_actions.VolumeActions:
@@ -553,8 +555,8 @@ class _Round:
             self.wake(self.now + MASS_DEATH_EVERY_MS)
         state = {name: part.state for name, part in sorted(self.parts.items()) if part.state}
         record_start(self.cluster.volumes, self.now)
-        record_epoch(self.cluster.volumes, self._merged_pins, self.document.get("epoch", 0))
-        if cluster := plain(self.cluster):
+        record_epoch(self.cluster.volumes, self._merged_pins, self.input.epoch)
+        if cluster := msgspec.to_builtins(self.cluster):
             state[CLUSTER] = cluster
         schedule: dict[str, Any] = {
             "vars": dict(self.declaration.vars),
@@ -565,7 +567,7 @@ class _Round:
             "images": {sandbox: sorted(names) for sandbox, names in sorted(images.items())},
             "jobs": self._jobs(),
         }
-        schedule["instances"] = instances_of(schedule, self.document)
+        schedule["instances"] = instances_of(schedule, self.input)
         schedule["changes"] = self.changes
         schedule["next_run"] = self.next_run
         reasons = {name: part.reasons for name, part in self.parts.items()} if self.explain else {}
