@@ -174,3 +174,20 @@ def test_direct_ports_pass_the_firewall_and_keep_the_address(lan, tmp_path):
     ports_file.unlink()  # the ingress has stopped
     wait_until(lambda: "--dport 26" not in a.run("ip6tables-save"), a.machine.describe)
     assert not is_open(outsider, a.address, 25)
+
+
+def test_a_port_limit_stops_all_but_root_with_its_capability(lan):
+    limited = {**MEMBERS["mail"], "user-id": 0, "group-id": 0, "sysctls": {"net.ipv4.ip_unprivileged_port_start": 1024}}
+    limited["restart"] = "no"
+    configs = {
+        "root": limited,
+        "user": limited | {"user-id": 1000},
+        "dropped": limited | {"drop-capabilities": ["NET_BIND_SERVICE"]},
+    }
+    node = lan.node("a")
+    node.machine.default_sandbox(network="routed")
+    node.machine.image("shop/first", CONFIGS | configs)
+    lan.schedule["roles"] = {"shop": {"services": {name: service("front") for name in configs}}}
+    lan.place(node, "shop", **{name: name for name in configs})
+    start(lan, node)
+    node.machine.wait_states(root_0="ready", user_0="failed", dropped_0="failed")

@@ -149,6 +149,8 @@ def start(request: Request, host: Host) -> Started:
             lacking, groups, born_in = opened.enter_context(_group(instance, record.cgroup, host))
             if instance.container.host_network and instance.limits.allow_host_network:
                 _allow_low_ports(instance, born_in)
+            elif _keeps_low_ports_for_root(instance):
+                _allow_low_ports(instance, born_in, only_uid=instance.identity.uid_map[0].outside)
             record = msgspec.structs.replace(record, oom_count=cgroups.oom_kills(record.cgroup, at=host.layout))
             prepared = _prepare(request, record, host)
             life = _own_file(files / "life", opened)
@@ -263,12 +265,18 @@ def _join_network(instance: Instance, record: Record, host: Host) -> tuple[int |
     return None, record
 
 
-def _allow_low_ports(instance: Instance, cgroup: int | None) -> None:
+def _keeps_low_ports_for_root(instance: Instance) -> bool:
+    """Return whether root needs its capability to bind low ports. It has no effect in a namespace that lithos owns."""
+    limit = instance.container.sysctls.get("net.ipv4.ip_unprivileged_port_start", "0")
+    return limit != "0" and instance.limits.own_ids and "NET_BIND_SERVICE" in instance.capabilities_of(0)
+
+
+def _allow_low_ports(instance: Instance, cgroup: int | None, only_uid: int | None = None) -> None:
     """Try to let the container bind low ports. A container that binds none of them works without this."""
     cause: str | None = "cgroup v2 is not mounted"
     if cgroup is not None:
         try:
-            return allow_low_ports(cgroup)
+            return allow_low_ports(cgroup, only_uid)
         except OSError as error:
             cause = error.strerror
     log.warning("%s cannot bind ports below 1024: %s; that needs Linux 5.12 with cgroup BPF", instance.name, cause)
