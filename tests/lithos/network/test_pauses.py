@@ -270,7 +270,12 @@ def test_a_server_that_does_not_stop_gets_no_request_just_before_it_is_killed(la
 
     shop.here.machine.kill()
     shop.here.call(asyncio.run, route_until_muted())
+    window_update = bytes.fromhex("000004 08 00 00000001 00010000")
+    ping = bytes.fromhex("000008 06 01 00000000") + bytes(8)
     for client, connection in pairs:
+        for frames in (window_update, ping + window_update * 2):
+            client.sendall(frames)
+            assert connection.recv(100) == frames
         client.sendall(REQUEST)
         connection.sendall(b"the rest of its response")
         assert client.recv(100) == b"the rest of its response"

@@ -169,6 +169,12 @@ _HELD: Final = (
 )
 # The last packet of what a client writes has PSH, and an acknowledgement of a response does not.
 _MUTED: Final = "ip daddr @muted ct direction original tcp flags & psh == psh"
+# An HTTP/2 response needs its client's WINDOW_UPDATE and PING frames, of 13 and 17 bytes. A packet of only those is
+# known by its length, after 52 bytes of IP and TCP with timestamps, and by the length and type of its first frame.
+_CONTROL_LENGTHS: Final = [52 + 13 * updates + 17 * pings for updates in range(5) for pings in range(3)]
+_HTTP2_CONTROL: Final = (
+    "ip daddr @muted ct state established ip length @control_lengths tcp doff 8 @th,256,32 { 0x408, 0x806 }"
+)
 _FROM_OUTSIDE: Final = f'iifname != "{LINK_PREFIX}*" fib daddr type local'
 # What later releases have added, by one of its sets. It is not in the rules, so an upgrade keeps the table.
 _ADDITIONS: Final = {
@@ -186,6 +192,10 @@ insert rule {TABLE} from_tunnel ip daddr @closed goto refuse""",
 add set {TABLE} muted {{ type ipv4_addr; }}
 insert rule {TABLE} filter_forward {_MUTED} drop
 insert rule {TABLE} filter_output {_MUTED} drop""",
+    "control_lengths": f"""\
+add set {TABLE} control_lengths {{ typeof ip length; }}
+insert rule {TABLE} filter_forward {_HTTP2_CONTROL} accept
+insert rule {TABLE} filter_output {_HTTP2_CONTROL} accept""",
     "mirror": f"""\
 add set {TABLE} mirror {{ type ipv4_addr; }}
 insert rule {TABLE} nat_prerouting iifname "{LINK_PREFIX}*" meta l4proto udp ip daddr @mirror dnat ip to ip saddr
@@ -232,6 +242,7 @@ def build_ruleset(
         "allowed": {f"{group} . {address}": "" for group, addresses in allowed.items() for address in addresses},
         "hairpin": {f"{address} . {address}": "" for address in local},
         "muted": dict.fromkeys(routes.muted, ""),
+        "control_lengths": dict.fromkeys(map(str, _CONTROL_LENGTHS), ""),
         "mirror": {mirror_address(config): ""},
         "served": dict.fromkeys(served, ""),
         "frontends": {key: f"goto balance_{len(endpoints)}" for key, endpoints in served.items()},
