@@ -64,6 +64,20 @@ def test_one_of_several_replicas_becomes_the_server_and_the_next_takes_over(node
     wait_until(lambda: node.said("serving") == 2 and node.states() == {"shop/db-b.0": "ready"}, node.describe)
 
 
+def test_redis_checks_a_file_beside_a_running_server_although_both_are_one_program(plain_node):
+    node = plain_node
+    image = node.images / "shop/v1"
+    (image / "config/redis.yaml").write_text(f"executable: /bin/redis-server\narguments: [--dir, /data]\n{VOLUMES}")
+    (image / "bin/redis-server").write_text('#!/bin/sh\necho "${0##*/} $1"; [ "$1" != --dir ] || exec sleep 1000\n')
+    (image / "bin/redis-server").chmod(0o755)
+    (image / "bin/redis-check-rdb").symlink_to("redis-server")
+    node.processes({"db": entry("redis")})
+    node.start()
+    node.wait_states(db_0="ready")
+    assert run(node, "db", "redis-check-rdb", "dump.rdb").stdout == "redis-check-rdb dump.rdb\n"
+    assert "cannot run a second server" in run(node, "db", "sh", "-c", "$(echo redis)-server").stderr
+
+
 def test_a_server_is_reported_without_a_rival_and_a_sidecar_is_not(plain_node):
     node = plain_node
     node.processes({"db": entry("server"), "sidecar": entry("app")})

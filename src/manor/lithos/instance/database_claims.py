@@ -34,6 +34,7 @@ _ListCommands = Callable[[Command, ReadScript], Iterator[Command]]
 _DEPTH_MAX: Final = 3  # of a data directory in its volume, as in postgres/18/docker
 _DIRECTORIES_MAX: Final = 200  # searched in a volume, which may hold millions of uploads
 _ENTRIES_MAX: Final = 500  # read of each
+_RDB_CHECKERS: Final = ("redis-check-rdb", "valkey-check-rdb", "keydb-check-rdb")
 _DEBIAN_POSTGRES: Final = "/usr/lib/postgresql"  # its versions are in no PATH
 
 
@@ -107,6 +108,12 @@ def describe_writer(instance: Instance, image: Path, command: Command) -> Writer
 
 def has_program(image: Path, path: str) -> bool:
     return _inode_of_file(image, path) is not None
+
+
+def checker_paths(program: str) -> list[str]:
+    """Return where a covered server stays available, under the names that make it only read a file."""
+    name = posixpath.basename(program)
+    return [f"/.manor/tools/{name}/{checker}" for checker in _RDB_CHECKERS] if name in REDIS.programs else []
 
 
 def has_restored_volume(instance: Instance) -> bool:

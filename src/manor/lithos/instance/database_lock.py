@@ -30,7 +30,7 @@ from manor.kernel import process
 from manor.kernel.files import write_whole
 from manor.lithos.errors import DatabaseInUse, StartsInTurn
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.database_claims import Claim, Writer, has_program
+from manor.lithos.instance.database_claims import Claim, Writer, checker_paths, has_program
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.start_order import Sharer, find_predecessor, is_same_service
 from manor.lithos.instance.volume_sharers import (
@@ -122,8 +122,12 @@ def _server_programs(starting: Sharer, claim: Claim) -> list[str]:
 
 def _write_covers(files: Path, programs: Sequence[str], cause: str) -> None:
     message = f"lithos: this container cannot run a second server beside {cause}; stop that one, and start again"
-    script = f"#!/bin/sh\necho {shlex.quote(message)} >&2\nexit 1\n"
     for program in programs:
+        checkers = "".join(
+            f'[ "${{0##*/}}" = {posixpath.basename(path)} ] && [ -x {path} ] && exec {path} "$@"\n'
+            for path in checker_paths(program)
+        )
+        script = f"#!/bin/sh\n{checkers}echo {shlex.quote(message)} >&2\nexit 1\n"
         write_whole(files / posixpath.basename(program), os.fsencode(script), mode=0o755)
 
 

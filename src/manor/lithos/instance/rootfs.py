@@ -41,6 +41,7 @@ from manor.lithos.formats.container import (
     reserved_mount_point,
 )
 from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
+from manor.lithos.instance.database_claims import checker_paths
 from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
@@ -96,6 +97,9 @@ def assemble_rootfs(
                 in_image[volume.mount_point] = opened.enter_context(root.mount_point(volume.mount_point))
         for path in prepared.covered:
             with root.mount_point(path, is_file=True) as target:
+                for checker in checker_paths(path):
+                    with root.mount_point(checker, is_file=True) as alias:
+                        mounts.bind_descriptors(target, alias, read_only=True)
                 _mount_runtime_file(instance, prepared.files / posixpath.basename(path), stage, target)
         for number, volume in enumerate(instance.volumes):
             mount = volume_mount(volume, number, prepared)
