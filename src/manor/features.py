@@ -31,6 +31,7 @@ class Feature(StrEnum):
     PAUSED_JOBS = "paused-jobs"
     PROCESSES = "processes"  # `lithos_ps --processes`
     RECORD = "record"  # it stores the cluster record
+    ROUTE_SCHEME = "route-scheme"
     SELF_TEST = "self-test"
     SHIPPED_LOG = "shipped-log"
     SPOOL = "spool"  # it can store a volume's archive before the download

@@ -223,6 +223,13 @@ def test_sticky_labels_become_an_option(tmp_path, labels, sticky):
     assert "sticky" not in str(for_older_clients(compiled.role))
 
 
+@pytest.mark.parametrize(("label", "scheme"), [("https", "https"), ("http", None)])
+def test_the_scheme_label_becomes_an_option(tmp_path, label, scheme):
+    compiled = Compiled(tmp_path, labelled(RULE, f"services.a.loadbalancer.server.scheme={label}"))
+    assert compiled.role["daemons"]["web"]["routes"][0].get("scheme") == scheme
+    assert "scheme" not in str(for_older_clients(compiled.role))
+
+
 def test_sticky_sessions_are_never_dropped_silently(tmp_path):
     text = WEB + "    x-manor: {routes: [{domain: a.test, sticky: %s}]}\n"
     assert (
@@ -262,7 +269,11 @@ def test_host_mode_needs_direct_ports():
 
 @pytest.mark.parametrize(
     ("key", "declared"),
-    [("sticky", {"routes": [{"domain": "a.test", "sticky": True}]}), ("mode: host", {"publish": ["25:25 host"]})],
+    [
+        ("sticky", {"routes": [{"domain": "a.test", "sticky": True}]}),
+        ("mode: host", {"publish": ["25:25 host"]}),
+        ("scheme", {"routes": [{"domain": "a.test", "scheme": "https"}]}),
+    ],
 )
 @pytest.mark.parametrize("features", [None, list(Feature)])
 def test_older_nodes_are_named(key, declared, features):

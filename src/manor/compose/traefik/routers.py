@@ -167,13 +167,15 @@ class Routers:
         section = services[named or own[0]]
         for key, value in section.options.items():
             is_destination = key.startswith("loadbalancer.server.") or not key.startswith("loadbalancer.")
-            if is_destination and key != "loadbalancer.server.port" and value.lower() not in ("http", "h2c"):
-                raise Untranslatable(f"cannot translate the service's `{key}`; serve plain HTTP, and remove it")
+            if is_destination and key != "loadbalancer.server.port" and value.lower() not in ("http", "https", "h2c"):
+                raise Untranslatable(f"cannot translate the service's `{key}`; remove it")
             if key.startswith("loadbalancer.healthcheck"):
                 self._diagnostics.warn(section.at, f"`{key}` is ignored; requests go to any ready instance")
         port = section.options.get("loadbalancer.server.port")
         sticky = sticky_option(section.options, lambda text: self._diagnostics.warn(section.at, text))
-        return section.owner, {key: value for key, value in (("port", port), ("sticky", sticky)) if value}
+        is_https = section.options.get("loadbalancer.server.scheme", "").lower() == "https"
+        options = {"port": port, "sticky": sticky, "scheme": "https" if is_https else None}
+        return section.owner, {key: value for key, value in options.items() if value}
 
     def _is_shadowed(self, route: Translated, routes: list[Translated]) -> bool:
         """Return whether a router of higher priority takes all of a route's requests, and report it if so.

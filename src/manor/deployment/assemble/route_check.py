@@ -96,6 +96,7 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
     for routes, key, feature in (
         (sticky, "sticky", Feature.STICKY_SESSIONS),
         (in_host_mode, "mode: host", Feature.HOST_MODE),
+        ([route for route in wanted if route.scheme], "scheme", Feature.ROUTE_SCHEME),
     ):
         if routes and (outdated := nodes_without(agent, feature)):
             problems[routes[0]] = _too_old(outdated, key)

@@ -24,6 +24,7 @@ _PATH: Final = r"(?=.{1,200}\Z)(?=/)(/(?!\.\.?(/|\Z))[A-Za-z0-9._~@:+=,-]+){0,16
 _REDIRECT: Final = rf"(?=.{{1,500}}\Z)(https?://)?[A-Za-z0-9][A-Za-z0-9.-]*(:[0-9]{{1,5}})?({_PATH})?"
 _OWN_HEADERS: Final = ("connection", "content-length", "content-type", "date", "server", "transfer-encoding", "upgrade")
 
+Scheme = Literal["http", "https"]
 Problems = Iterator[tuple[tuple[str, ...], str]]
 
 
@@ -104,6 +105,7 @@ class DeclaredRoute(RouteOptions, frozen=True, kw_only=True):
     domain: str
     port: Annotated[int, Range(1, 65_535)] | None = None  # None: the daemon's lowest TCP port, or 80
     sticky: bool | StickyCookie = False
+    scheme: Scheme | None = None  # what the port speaks; None: the ingress finds out
 
     @property
     def options(self) -> RouteOptions:

@@ -13,7 +13,7 @@ import msgspec
 from manor.config.units import Check
 from manor.model.allowances import Allowances
 from manor.model.ingress.route_options import DOMAIN_PATTERN as DOMAIN_PATTERN
-from manor.model.ingress.route_options import DeclaredRoute, RouteOptions
+from manor.model.ingress.route_options import DeclaredRoute, RouteOptions, Scheme
 from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.model.network.service_map import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.model.schedule import found_at
@@ -39,6 +39,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     options: RouteOptions | None = None  # of the long form
     sticky: StickyCookie | None = None  # not among `options`, where an older node would reject it
     host_mode: bool = False  # a node that runs an instance sends the port straight to it
+    scheme: Scheme | None = None  # what `target` speaks; None: the ingress finds out
 
     def __post_init__(self) -> None:
         for part in (self.options, self.sticky):
@@ -163,6 +164,7 @@ def long_route(service: str, declared: DeclaredRoute, listen: Iterable[object] =
         target=target,
         options=declared.options,
         sticky=declared.sticky_cookie,
+        scheme=declared.scheme,
     )
 
 

@@ -46,7 +46,7 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """Return a valid `role:` section without `volumes`, `compress`, `sticky` and host mode, as a slot stores it.
+    """Return a valid `role:` section without `volumes`, host mode and newer route options, as a slot stores it.
 
     `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
     """
@@ -55,7 +55,8 @@ def for_older_clients(declaration: Any) -> Any:
     for name, daemon in daemons.items():
         if isinstance(routes := found_at(daemon, "routes"), list):
             kept = [
-                {key: value for key, value in route.items() if key not in ("compress", "sticky")} for route in routes
+                {key: value for key, value in route.items() if key not in ("compress", "scheme", "sticky")}
+                for route in routes
             ]
             daemons[name] = daemon | {"routes": kept}
         if isinstance(published := found_at(daemon, "publish"), list):

@@ -168,10 +168,16 @@ def _destination(route: Route, options: RouteOptions, upstreams: Upstreams) -> s
         base = options.redirect if "://" in options.redirect else f"$client_scheme://{options.redirect}"
         return f'{upstreams.log(route.service)} return {options.redirect_status} "{base.rstrip("/")}{uri}";'
     headers = {"Authorization": '""'} if options.basic_auth and not options.forward_credentials else {}
-    if not options.strip_path:
-        return upstreams.forward(route.service, route.target, headers, sticky=route.sticky)
-    headers["X-Forwarded-Prefix"] = _quoted(options.path.rstrip("/"))
-    return upstreams.forward(route.service, route.target, headers, uri=uri, sticky=route.sticky)
+    if options.strip_path:
+        headers["X-Forwarded-Prefix"] = _quoted(options.path.rstrip("/"))
+    return upstreams.forward(
+        route.service,
+        route.target,
+        headers,
+        uri=uri if options.strip_path else "",
+        sticky=route.sticky,
+        tls_domain=(route.domain or "*") if route.scheme == "https" else None,
+    )
 
 
 def _quoted(text: str) -> str:

@@ -13,7 +13,7 @@ import queue
 import socket
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, Literal
 
 from manor.kernel.tcp_diagnostics import list_sockets, open_channel
@@ -21,6 +21,7 @@ from manor.model.ingress.hangs import PROMPT_S, HangDetector, Page
 from manor.model.ingress.log_lines import LoggedRequest
 from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.schemes import upstream_context
 
 POLL_INTERVAL_S: Final = 1.0
 _CONNECT_TIMEOUT_S: Final = 1.0
@@ -35,8 +36,9 @@ _Result = Literal["answered", "unanswered", "failed"]
 class Prober:
     """Keeps at most one probe of each service in flight. Any thread may replace `plan`; one calls the methods."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_request: Callable[[LoggedRequest], None] = lambda _: None) -> None:
         self.plan = IngressPlan()
+        self._on_request = on_request
         self._detectors: dict[str, HangDetector] = collections.defaultdict(HangDetector)
         self._in_flight: set[str] = set()
         self._results = queue.SimpleQueue[tuple[str, _Result]]()
@@ -46,6 +48,7 @@ class Prober:
     def record(self, requests: Iterable[LoggedRequest], now: float) -> None:
         for request in requests:
             self._detectors[request.service].record_request(request, now)
+            self._on_request(request)
 
     def poll(self, now: float) -> list[tuple[str, str]]:
         """Start the probes that are due. Returns the service and outcome of each that has shown a hang."""
@@ -94,7 +97,8 @@ class Prober:
 
     def _start_probe(self, virtual_ip: str, route: Route, page: Page) -> None:
         def probe() -> None:
-            result = _send((virtual_ip, route.target), _request(route, page))
+            tls_name = page.host if route.scheme == "https" else None
+            result = _send((virtual_ip, route.target), _request(route, page), tls_name)
             self._results.put((route.service, result))
 
         # If the node is out of threads, the next poll tries again.
@@ -161,11 +165,15 @@ def _request(route: Route, page: Page) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def _send(address: _Address, request: bytes) -> _Result:
-    with contextlib.suppress(OSError), socket.create_connection(address, _CONNECT_TIMEOUT_S) as connection:
-        connection.sendall(request)
+def _send(address: _Address, request: bytes, tls_name: str | None) -> _Result:
+    # A client chooses the name, and an invalid one raises ValueError.
+    with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as opened:
+        connection = opened.enter_context(socket.create_connection(address, _CONNECT_TIMEOUT_S))
         connection.settimeout(_RESPONSE_TIMEOUT_S)
         try:
+            if tls_name:
+                connection = opened.enter_context(upstream_context().wrap_socket(connection, server_hostname=tls_name))
+            connection.sendall(request)
             if connection.recv(2**16):
                 return "answered"
         except TimeoutError:

@@ -54,6 +54,7 @@ from manor.verwalter.ingress.nginx import (
 )
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.probes import Prober
+from manor.verwalter.ingress.schemes import SchemeDetector
 from manor.verwalter.ingress.stored_plan import decode_plan
 
 NGINX: Final = Path("/usr/sbin/nginx")
@@ -104,7 +105,8 @@ def main() -> int:
         threading.Thread(target=access_log.run, daemon=True).start()
     in_maintenance = set[str]()
     failures = FailureCounter()
-    prober = Prober()
+    schemes = SchemeDetector(directory)
+    prober = Prober(schemes.record)
     counted = [pipe, versions, access_log, in_maintenance, failures, prober]
     threading.Thread(target=count_requests, args=counted, daemon=True).start()
     applied, retry_at = None, 0.0
@@ -124,7 +126,7 @@ def main() -> int:
                 certificates = None
                 pages: dict[str, int] = {}
                 try:
-                    plan = _read_plan(plan_file)
+                    plan = schemes.complete(_read_plan(plan_file))
                     digest = routes_digest(plan.routes)
                     options = options_digest(plan.routes)
                     balancing = balancing_digest(plan.routes)
@@ -164,6 +166,8 @@ def main() -> int:
                 with contextlib.suppress(OSError):  # the next plan causes another attempt
                     subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
             time.sleep(POLL_INTERVAL_S)
+            if schemes.poll():
+                retry_at = 0.0
     return 1
 
 

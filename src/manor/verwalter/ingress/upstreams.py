@@ -14,6 +14,12 @@ TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 RETRY_WITHIN_S: Final = 10
 # Reused connections end well within the drain delay, and before a server's own idle timeout.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
+# The timeout includes the handshake. nginx verifies no certificate.
+_TLS: Final = " ".join(
+    f"{module}_{directive};"
+    for module in ("proxy", "grpc")
+    for directive in ("ssl_protocols TLSv1.2 TLSv1.3", "ssl_server_name on", "ssl_name $host", "connect_timeout 3s")
+)
 _HEADERS: Final = {
     "Host": "$host_header",
     "X-Real-IP": "$remote_addr",
@@ -83,8 +89,8 @@ class Upstreams:
     def __init__(self, addresses: Mapping[str, str], instance_addresses: Mapping[str, Sequence[str]] = {}) -> None:
         self._addresses = addresses
         self._instance_addresses = instance_addresses
-        self._upstreams: dict[tuple[str, int], str] = {}
-        self._sticky_upstreams: dict[tuple[str, int], str] = {}
+        self._upstreams: dict[tuple[str, int, str | None], str] = {}
+        self._sticky_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._cookies: dict[tuple[str, StickyCookie], str] = {}  # the prefixes of their variables
         self._log_formats: dict[str, str] = {}
 
@@ -100,28 +106,34 @@ class Upstreams:
         headers: Mapping[str, str] | None = None,
         uri: str = "",
         sticky: StickyCookie | None = None,
+        tls_domain: str | None = None,
     ) -> str:
         """Log and proxy the requests of a `location` block. It must come before any `rewrite ... break`.
 
         `headers` are set in addition to the usual ones. Their values, and a `uri` that replaces the request's, are
-        nginx's syntax.
+        nginx's syntax. With `tls_domain`, the port speaks TLS, and no other domain shares the connections.
         """
         directives = [self.log(service), _set_headers(headers) if headers else ""]
         if sticky and self._instance_addresses.get(service):
             variable = self._cookies.setdefault((service, sticky), f"sticky{len(self._cookies)}")
-            name = self._sticky_upstreams.setdefault((service, port), f"sticky{len(self._sticky_upstreams)}")
+            name = self._sticky_upstreams.setdefault(
+                (service, port, tls_domain), f"sticky{len(self._sticky_upstreams)}"
+            )
             name += f"${{{variable}_upstream}}"
             directives.append(f"add_header Set-Cookie ${variable}_cookie always;")
             directives.append("error_log stderr crit;")  # or each refusal of a free IP would be logged
         else:
-            name = self._upstreams.setdefault((service, port), f"upstream{len(self._upstreams)}")
-        passes = f"if ($is_grpc) {{ grpc_pass grpc://{name}-grpc; }} proxy_pass http://{name}{uri};"
+            name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
+        if tls_domain:
+            directives.append(_TLS)
+        grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
+        passes = f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }} proxy_pass {http}://{name}{uri};"
         return " ".join([*directives, passes])
 
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""
         yield _VARIABLES + _FAILURE + _set_headers({})
-        for (service, port), name in self._upstreams.items():
+        for (service, port, _), name in self._upstreams.items():
             yield from _upstream(name, servers(self._addresses[service], port))
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
@@ -132,7 +144,7 @@ class Upstreams:
             yield "variables_hash_max_size 16384; variables_hash_bucket_size 128;"
         for (service, cookie), variable in self._cookies.items():
             yield from cookie_variables(variable, service, cookie, self._instance_addresses[service])
-        for (service, port), name in self._sticky_upstreams.items():
+        for (service, port, _), name in self._sticky_upstreams.items():
             addresses = self._instance_addresses[service]
             last_resort = servers(self._addresses[service], port, is_backup=True)
             yield from _upstream(f"{name}-new", instance_servers(addresses, port, None) + last_resort)

@@ -1,0 +1,143 @@
+"""Find the services that speak HTTPS, for routes without a `scheme`.
+
+A port's number does not tell, so the ingress offers it a TLS handshake, once for each release. A plain server logs that
+as a bad request. So only likely ports get one: the customary ones, those that spoke TLS before, and those of a service
+whose release has failed requests as a TLS server would, and has served none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.kernel.files import write_whole
+from manor.model.ingress.log_lines import LoggedRequest
+from manor.model.ingress.routes import Route
+from manor.verwalter.ingress.plan import IngressPlan
+
+if TYPE_CHECKING:
+    import ssl
+
+_FILE: Final = "tls-ports.json"  # for the runner's successor
+_CUSTOMARY_PORTS: Final = (443, 8443, 9443)
+_MISMATCH_STATUSES: Final = (b"400", b"502")
+_TLS_RECORDS: Final = (b"\x15", b"\x16")  # an alert, or a handshake
+_TIMEOUT_S: Final = 5.0
+_BACKOFF_MAX_S: Final = 60.0
+
+_Target = tuple[str, int]  # a service and its port
+
+
+class _Port(msgspec.Struct):
+    """What is known about a port in one release."""
+
+    version: str
+    address: tuple[str, int]
+    is_tls: bool
+    has_served: bool = False
+    has_failed: bool = False
+    test_at: float = 0.0
+    backoff_s: float = 0.5
+
+    @property
+    def is_likely_tls(self) -> bool:
+        return self.is_tls or self.address[1] in _CUSTOMARY_PORTS or (self.has_failed and not self.has_served)
+
+    def test(self) -> None:
+        """Learn the port's protocol, or set the time of the next attempt. Blocks."""
+        try:
+            response = _offer_handshake(self.address)
+        except OSError:
+            self.test_at = 0.0
+            return
+        if response:
+            self.is_tls = response in _TLS_RECORDS
+        else:
+            self.test_at = time.monotonic() + self.backoff_s
+            self.backoff_s = min(2 * self.backoff_s, _BACKOFF_MAX_S)
+
+
+class SchemeDetector:
+    """Any thread may call `record`; one calls the other methods."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / _FILE
+        self._ports: dict[str, dict[int, _Port]] = {}
+        self._tls: set[_Target] = set()
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            self._tls = msgspec.json.decode(self._file.read_bytes(), type=set[_Target])
+
+    def complete(self, plan: IngressPlan) -> IngressPlan:
+        """Watch this plan's ports from now on, and return it with the schemes that are known."""
+        ports: dict[str, dict[int, _Port]] = {}
+        routes = []
+        for route in plan.routes:
+            if _needs_scheme(route):
+                is_tls = (route.service, route.target) in self._tls
+                version = plan.versions.get(route.service, "")
+                address = plan.addresses[route.service], route.target
+                port = self._ports.get(route.service, {}).get(route.target)
+                if port is None or (port.version, port.address) != (version, address):
+                    port = _Port(version, address, is_tls)
+                ports.setdefault(route.service, {})[route.target] = port
+                route = replace(route, scheme="https" if is_tls else None)
+            routes.append(route)
+        self._ports = ports
+        return replace(plan, routes=routes)
+
+    def record(self, request: LoggedRequest) -> None:
+        for port in self._ports.get(request.service, {}).values():
+            port.has_served |= request.status.startswith(b"2")
+            port.has_failed |= request.status in _MISMATCH_STATUSES
+
+    def poll(self) -> bool:
+        """Start the tests that are due. Returns whether a scheme has changed."""
+        ports = {(service, number): port for service, own in self._ports.items() for number, port in own.items()}
+        for port in ports.values():
+            if port.is_likely_tls and time.monotonic() >= port.test_at:
+                port.test_at = float("inf")
+                try:
+                    threading.Thread(target=port.test, daemon=True).start()
+                except RuntimeError:  # the node is out of threads
+                    port.test_at = 0.0
+        tls = {target for target, port in ports.items() if port.is_tls}
+        if tls == self._tls:
+            return False
+        self._tls = tls
+        with contextlib.suppress(OSError):
+            write_whole(self._file, msgspec.json.encode(tls))
+        return True
+
+
+def upstream_context() -> ssl.SSLContext:
+    """Return the TLS settings for a connection to a container, whose certificate is usually self-signed."""
+    import ssl  # an ingress without TLS does not need its memory
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _needs_scheme(route: Route) -> bool:
+    return route.is_http and route.scheme is None and not (route.options and route.options.redirect)
+
+
+def _offer_handshake(address: tuple[str, int]) -> bytes:
+    """Send a ClientHello, and return the response's first byte, if any. Raises OSError if nothing listens."""
+    import ssl
+
+    with socket.create_connection(address, _TIMEOUT_S) as connection, contextlib.suppress(OSError):
+        hello = ssl.MemoryBIO()
+        with contextlib.suppress(ssl.SSLWantReadError):
+            upstream_context().wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
+        connection.sendall(hello.read())
+        return connection.recv(2**16)[:1]
+    return b""
