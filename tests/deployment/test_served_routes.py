@@ -10,7 +10,7 @@ from manor.cli.projects import down, restart
 from manor.client.connection import Connection
 from manor.client.failed_requests import warning_of_failed_requests
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.execute import executor, follow, ingress_changes, served_routes
+from manor.deployment.execute import follow, ingress_changes, plan_steps, served_routes
 from manor.deployment.execute.verifier import verify_goals
 from manor.deployment.plan import requests
 from manor.deployment.plan.goal import Goal
@@ -166,7 +166,7 @@ def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):
 
 
 def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
-    monkeypatch.setattr(executor, "restart_service", lambda *_: None)
+    monkeypatch.setattr(plan_steps, "restart_service", lambda *_: None)
     warnings = []
 
     def run(name):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from manor import cli
 from manor.deployment import change
 from manor.deployment.assemble import compose_project
-from manor.deployment.execute import executor
+from manor.deployment.execute import plan_steps
 from manor.deployment.plan import planner, requests
 from manor.model.cluster_actions import UnlockVolume
 from manor.provision import administration, credentials
@@ -56,7 +56,7 @@ def move_brings_back_a_deleted_file(patch):
 
 
 def start_neither_executes_nor_verifies(patch):
-    patch(executor, "send_counts", lambda *arguments: None)
+    patch(plan_steps, "send_counts", lambda *arguments: None)
     patch(change, "verify_goals", lambda *arguments, **options: None)
 
 

@@ -14,6 +14,7 @@ from manor.vagga import standby
 UNNEEDED = {
     "manor.cli.projects.deploy": "asyncio manor.client.push manor.deployment.execute.follow "
     "manor.vagga.image_store.store manor.deployment.plan.planner "
+    "manor.deployment.execute.plan_steps manor.deployment.assemble.native_project manor.client.conditions.services "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
     "manor.compatibility manor.lithos.process_config manor.model.health.problems manor.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",

@@ -65,7 +65,7 @@ def _adapted_function(function: FunctionType, place: str, changes: Changes) -> C
     def call(*given: Any, **keywords: Any) -> Any:
         for old, new in renames.items():
             # `dataclasses.replace` also passes a field's previous value, under its new name.
-            if old in keywords and (new not in keywords or old in fields):
+            if old in keywords and (new not in keywords or function.__name__ == "__init__"):
                 _warn(f"manor.{place}: the keyword `{old}` is deprecated; use `{new}`")
                 keywords[new] = keywords.pop(old)
         arguments = list(given)

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from manor.deployment.execute.executor import execute, report_unchanged
+from manor.deployment.execute.executor import execute_plans
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
 from manor.deployment.execute.verifier import report_unverified, verify_goals
 from manor.deployment.findings import Finding, Review
@@ -72,13 +72,6 @@ def warning_of_disruptions(session: Session, plans: Sequence[Plan]) -> Iterator[
         if replaced := [plan.project for plan in plans if plan.release or plan.services_to(Action.RESTART)]:
             warnings.enter_context(warning_of_failed_requests(session.connection, replaced, session.warn))
         yield
-
-
-def execute_plans(session: Session, plans: Sequence[Plan], options: ChangeOptions) -> None:
-    """Send the plans' steps to the scheduler, or say that there are none."""
-    for plan in plans:
-        execute(session, plan, options)
-    report_unchanged(session, plans)
 
 
 def verify_plans(session: Session, changes: Sequence[Change], plans: Sequence[Plan], options: ChangeOptions) -> None:

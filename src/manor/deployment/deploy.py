@@ -10,8 +10,8 @@ from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.provenance import Provenance, check_provenance, record_origin
-from manor.deployment.change import confirm_plans, execute_plans, new_versions, verify_plans, warning_of_disruptions
-from manor.deployment.execute.executor import deliver_releases
+from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
+from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.findings import Finding, Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans

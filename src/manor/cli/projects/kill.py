@@ -16,10 +16,10 @@ from manor.client.wait import Outcome
 from manor.config.errors import ManorError
 from manor.deployment.change import (
     accept_changes,
-    execute_plans,
     verify_plans,
     warning_of_disruptions,
 )
+from manor.deployment.execute.executor import execute_plans
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import wait_for_services
 from manor.deployment.options import ChangeOptions

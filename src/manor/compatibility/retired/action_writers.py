@@ -59,7 +59,9 @@ def send_checked_action(
 ) -> None:
     from manor.deployment.execute.updates import change_version
 
-    change_version(agent, _untyped(VersionChange, action)(role=role), accepted, confirm, change)
+    while unseen := change_version(agent, _untyped(VersionChange, action)(role=role), accepted, change):
+        confirm(unseen)
+        accepted = [*accepted, *unseen]
 
 
 def empty_option(services: Sequence[str]) -> dict[str, list[str]]:

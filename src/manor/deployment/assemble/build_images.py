@@ -27,6 +27,16 @@ LAST_LINES: Final = 20
 UP_TO_DATE_WITHIN_S: Final = 0.5  # if vagga takes longer, it is probably building
 OUTDATED: Final = 29  # exit status of `vagga _build --explain`
 
+_LATER_STEPS: Final = (
+    "deployment.plan.planner",
+    "deployment.plan.guarantees",
+    "deployment.execute.upload",
+    "deployment.execute.plan_steps",
+    "deployment.execute.follow",
+    "deployment.execute.verdicts",
+    "client.failed_requests",
+    "client.killed_servers",
+)
 _REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
 _BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buildah)$")
 
@@ -129,10 +139,8 @@ def build(
 def preload_steps() -> None:
     """Import what only a new release needs. A command calls this while it waits for a build."""
     with importing():
-        for module in ("plan.planner", "plan.guarantees", "execute.upload", "execute.follow", "execute.verdicts"):
-            import_module(f"manor.deployment.{module}")
-        for module in ("failed_requests", "killed_servers"):
-            import_module(f"manor.client.{module}")
+        for module in _LATER_STEPS:
+            import_module(f"manor.{module}")
 
 
 def is_up_to_date(directory: Path, file: Path, container: str) -> bool:

@@ -10,10 +10,6 @@ import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from manor.client.conditions.nodes import (
-    has_majority,
-    may_elect,
-)
 from manor.client.connection import Connection
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
@@ -73,6 +69,10 @@ def judge_unplaceable(lines: Sequence[str], options: ChangeOptions) -> list[Find
 def require_majority(connection: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
     status: Status = connection.get("/v1/status", Status)
+    if status.leader is not None:
+        return
+    from manor.client.conditions.nodes import has_majority, may_elect
+
     if not may_elect(status):
         connection.wait(has_majority, within_s=math.inf, error=_refusal, needs_leader=False)
 

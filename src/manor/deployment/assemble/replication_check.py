@@ -20,7 +20,7 @@ def find_storage_problem(connection: Connection, role: str, declaration: Mapping
     declared = declared_role(declaration, (), ()).volumes
     if outdated := nodes_without(connection, Feature.STORAGE):
         problem = f"manor on {', '.join(outdated[:5])} is too old for `replicated`"
-        return (min(declared), f"{problem}; run `manor setup`")
+        return min(declared), f"{problem}; run `manor setup`"
     storage, schedule = connection.wait(  # a node has no schedule for a moment after its setup
         lambda snapshot: Done((storage_of(snapshot), snapshot.schedule)), within_s=0, needs_leader=False
     )
@@ -29,17 +29,17 @@ def find_storage_problem(connection: Connection, role: str, declaration: Mapping
     needed = 0
     for name in (name for name, options in declared.items() if options.replicated):
         if not storage.enabled:
-            return (name, "this cluster has no replicated storage; run `manor storage enable` first")
+            return name, "this cluster has no replicated storage; run `manor storage enable` first"
         if pool is None or pool.error:  # that must not keep a fix from the other services
             return None
         key = f"{role}/{name}"
         earlier = [image for image in storage.unused_images if volume_of(image) == key]
         if earlier and key not in read_pins(schedule):
-            return (name, describe_earlier_image(earlier[0]))
+            return name, describe_earlier_image(earlier[0])
         current_size = pool.images.get(rbd_images.get(key, ""), 0)
         size = declared[name].size or current_size or SIZE_DEFAULT
         if size < current_size:
-            return (name, f"a replicated volume cannot shrink; write `size: {current_size >> 20}MiB` or more")
+            return name, f"a replicated volume cannot shrink; write `size: {current_size >> 20}MiB` or more"
         if size - current_size > pool.unallocated - needed:
             return (
                 name,

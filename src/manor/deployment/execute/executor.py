@@ -1,25 +1,18 @@
 """Carry out the steps of accepted plans. From then on, the cluster needs no client.
 
-The delivery is imported on demand, because imports are most of a deployment without a change.
+The delivery and the actions are imported on demand, because imports are most of a deployment without a change.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from functools import partial
 
 from msgspec.structs import replace
 
-from manor.client import changes
 from manor.delivery.progress import end_rows, show_step
-from manor.deployment.execute.rollback import dismiss_rollback, start_rollback
-from manor.deployment.execute.scaling import send_counts, wait_for_images
-from manor.deployment.execute.updates import begin, describe_continuing, permit_empty, restart_service
-from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.review import hazards_of
-from manor.deployment.plan.steps import Action, Plan, ReleaseStep
+from manor.deployment.plan.steps import Plan
 from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
@@ -42,9 +35,8 @@ def deliver_releases(session: Session, plans: Sequence[Plan], version: str | Non
     releases = [release.with_version(name) for release in releases]
     for release in releases:
         show_step(session.display, release.name, "uploading")
-    published = deliver_all(
-        session.cluster, session.connection.agent, releases, roles, session.display, renumber=not version
-    )
+    agent = session.connection.agent
+    published = deliver_all(session.cluster, agent, releases, roles, session.display, renumber=not version)
     by_project = {release.name: release for release in published}
     return [_with_published(plan, by_project.get(plan.project)) for plan in plans]
 
@@ -55,52 +47,14 @@ def _with_published(plan: Plan, release: BuiltRelease | None) -> Plan:
     return replace(plan, release=replace(plan.release, built=release, version=release.version))
 
 
-def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
-    """Send a plan's steps to the scheduler. Raises ManorError."""
-    agent = session.connection.agent
-    if plan.release is None and plan.goal.version is not None:  # an earlier command has begun it
-        changes.made(plan.project, describe_continuing(plan.project, plan.goal.version))
-    if plan.release is None and plan.done_release is not None and (version := plan.done_release.role.destination):
-        permit_empty(agent, plan.project, version, options.allow_empty)
-    if plan.release is not None:
-        _start_release(session, plan, plan.release, options)
-    elif plan.done_release is not None and (jobs := plan.services_to(Action.RUN_JOB)):
-        from manor.deployment.execute.migrations import finish_migrations, start_migrations
+def execute_plans(session: Session, plans: Sequence[Plan], options: ChangeOptions) -> None:
+    """Send the plans' steps to the scheduler, or say that there are none. Raises ManorError."""
+    for plan in plans:
+        if not plan.is_empty or plan.counts or plan.goal.version or options.allow_empty:
+            from manor.deployment.execute.plan_steps import execute
 
-        start_migrations(session, plan.project, str(plan.done_release.version))
-        if not options.no_follow:
-            finish_migrations(session, plan.project, jobs)
-    if any(count != 0 for count in plan.counts.values()):
-        wait_for_images(agent, plan.project, plan.counts, session.note)
-    send_counts(agent, plan.project, plan.counts)
-    for service in plan.services_to(Action.RESTART):
-        restart_service(agent, plan.project, service, session.note)
-        session.display.say(f"{plan.project}/{service} is restarted")
-
-
-def _start_release(session: Session, plan: Plan, step: ReleaseStep, options: ChangeOptions) -> None:
-    if step.built is not None:
-        show_step(session.display, plan.project, f"deploying {step.version}")
-        begin(session.connection.agent, step.built, session.display, options.allow_empty)
-        return
-    assert step.rollback_to is not None
-    start_rollback(
-        session.connection.agent,
-        plan.project,
-        step.role,
-        step.rollback_to,
-        session.display,
-        is_named=options.version is not None,
-        accepted=[hazard.message for hazard in plan.hazards],
-        confirm=partial(_confirm_leader_hazards, session, plan.project, options),
-        allow_empty=options.allow_empty,
-    )
-
-
-def _confirm_leader_hazards(session: Session, project: str, options: ChangeOptions, hazards: list[str]) -> None:
-    review = Review.of(options, session.note)
-    review.collect(hazards_of(project, hazards))
-    review.confirm()
+            execute(session, plan, options)
+    report_unchanged(session, plans)
 
 
 def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
@@ -117,4 +71,7 @@ def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
             session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
         elif role.ready < role.wanted:
             session.warn(f"{name} has only {role.ready} of {role.wanted} instances ready; see `manor status`")
-        dismiss_rollback(session.connection.agent, name, role, session.display)
+        if role.failed_versions:
+            from manor.deployment.execute.rollback import dismiss_rollback
+
+            dismiss_rollback(session.connection.agent, name, role, session.display)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 from msgspec import UNSET
@@ -17,38 +17,31 @@ from manor.client.timeouts import FAST_POLL_S
 from manor.delivery.progress import Display, show_row
 from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.deployment.execute.updates import apply_action, change_version, roll_back
+from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
 from manor.http.client import Client, ClientError
 from manor.model.actions import Dismiss, Rollback
 from manor.model.responses import Kind, NodeInfo, RoleInfo
 
 
-def start_rollback(
-    agent: Client,
-    name: str,
-    role: RoleInfo,
-    target: str,
-    display: Display,
-    *,
-    is_named: bool,
-    accepted: Sequence[str] = (),
-    confirm: Callable[[list[str]], None] = lambda _: None,
-    allow_empty: Sequence[str] = (),
-) -> None:
-    """Start the rollback. Raises DeployFailed.
-
-    `is_named`: the user has chosen the target. `accepted` and `confirm` are those of `change_version`.
-    """
+def request_rollback(
+    session: Session, name: str, role: RoleInfo, target: str, options: ChangeOptions, accepted: Sequence[str]
+) -> list[str]:
+    """Start the rollback, or return the leader's hazards beyond `accepted`. Raises DeployFailed."""
+    agent = session.connection.agent
     change = f"the rollback of {name} to {target} continues; `manor rollback -p {name} {target}` follows it"
     if role.rollback_to is UNSET:
         with changes.attempt(name, change):
-            roll_back(agent, name, target, role.update, display)
+            roll_back(agent, name, target, role.update, session.display)
     else:
         # A scheduler that does not know `exact` refuses any version but its own choice.
-        exact = is_named or target != role.rollback_to
-        action = Rollback(role=name, version=target, exact=exact, allow_empty=list(allow_empty))
-        change_version(agent, action, accepted, confirm, change)
-    show_row(display, name, f"rolling back to {target}")
+        exact = options.version is not None or target != role.rollback_to
+        action = Rollback(role=name, version=target, exact=exact, allow_empty=list(options.allow_empty))
+        if unseen := change_version(agent, action, accepted, change):
+            return unseen
+    show_row(session.display, name, f"rolling back to {target}")
+    return []
 
 
 def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:

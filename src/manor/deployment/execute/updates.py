@@ -124,10 +124,8 @@ def apply_action(agent: Client, action: Action) -> None:
     _require_ok(action.role, Connection(agent).submit(action))
 
 
-def change_version(
-    agent: Client, action: VersionChange, accepted: Sequence[str], confirm: Callable[[list[str]], None], change: str
-) -> None:
-    """Send a change of version. `confirm` gets the leader's hazards beyond `accepted`, and raises to refuse them."""
+def change_version(agent: Client, action: VersionChange, accepted: Sequence[str], change: str) -> list[str]:
+    """Send a change of version. If the leader refuses it for hazards beyond `accepted`, return those."""
     try:
         with changes.attempt(action.role, change):
             result = Connection(agent).submit(msgspec.structs.replace(action, accepted_hazards=list(accepted)))
@@ -136,8 +134,8 @@ def change_version(
         unseen = [hazard for hazard in (result and result.hazards) or () if hazard not in accepted]
         if not unseen:
             raise
-        confirm(unseen)
-        change_version(agent, action, [*accepted, *unseen], confirm, change)
+        return unseen
+    return []
 
 
 def _require_ok(role: str, result: ActionResult | None) -> None:

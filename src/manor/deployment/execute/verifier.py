@@ -9,23 +9,23 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TYPE_CHECKING
 
-from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, WaitFailed, retry
 from manor.config.errors import ManorError, visible
-from manor.deployment.execute.ingress_changes import wait_for_withdrawal
-from manor.deployment.execute.rollback import report_abandoned_jobs, report_rollback
 from manor.deployment.execute.served_routes import check_served, describe_served
-from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes
 from manor.deployment.plan.goal import DATA_IN_PLACE, Goal
 from manor.deployment.release import DeployFailed
 from manor.deployment.services import ClusterView, ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
+
+if TYPE_CHECKING:
+    from manor.client.conditions.services import ServicesSettled
 
 
 def verify_goals(session: Session, goals: Sequence[Goal], *, wait_for_verdict: bool = False) -> None:
@@ -34,11 +34,7 @@ def verify_goals(session: Session, goals: Sequence[Goal], *, wait_for_verdict: b
     _check_verdicts(session, goals, wait=wait_for_verdict)
     _check_replication(session, [goal.project for goal in goals if goal.replication])
     for goal in goals:
-        services = wait_for_services(session, goal, ServicesSettled(goal.project, goal.counts, goal.ready))
-        if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
-            refuse_cut_off_nodes(session.connection.agent, goal.project, stopped, session.is_running)
-        for service in services:
-            session.display.say(_describe_count(goal, service))
+        _check_services(session, goal)
     _check_routes(session, goals)
 
 
@@ -73,6 +69,8 @@ def report_unverified(session: Session, goals: Sequence[Goal]) -> None:
     say = session.display.say
     for goal in goals:
         if goal.is_rollback and goal.version is not None:
+            from manor.deployment.execute.rollback import report_abandoned_jobs
+
             report_abandoned_jobs(session.connection.agent, goal.project, goal.version, session.display)
         if goal.shipped_since is not None:
             say(f"{goal.project}: `manor logs {goal.project}` will name any shipped file that is not updated")
@@ -87,6 +85,8 @@ def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
     if not targets:
         return
     from manor.deployment.execute.follow import follow_releases
+    from manor.deployment.execute.rollback import report_rollback
+    from manor.deployment.execute.shipped_updates import fetch_shipped_notices
 
     began_at = time.monotonic()
     follow_releases(session, targets)
@@ -130,6 +130,18 @@ def _check_replication(session: Session, projects: Collection[str]) -> None:
         session.display.say(line)
 
 
+def _check_services(session: Session, goal: Goal) -> None:
+    if not goal.counts and not goal.ready:
+        return
+    from manor.client.conditions.services import ServicesSettled
+
+    services = wait_for_services(session, goal, ServicesSettled(goal.project, goal.counts, goal.ready))
+    if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
+        refuse_cut_off_nodes(session.connection.agent, goal.project, stopped, session.is_running)
+    for service in services:
+        session.display.say(_describe_count(goal, service))
+
+
 def wait_for_services(session: Session, goal: Goal, settled: ServicesSettled) -> list[ServiceStatus]:
     """Wait until the goal's services have settled, and return those of `counts`. Raises ManorError."""
     if not goal.counts and not goal.ready:
@@ -171,6 +183,8 @@ def _describe_count(goal: Goal, service: ServiceStatus) -> str:
 def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     declared = [route for goal in goals for route in goal.routes or ()]
     if not declared and any(goal.had_routes for goal in goals):
+        from manor.deployment.execute.ingress_changes import wait_for_withdrawal
+
         wait_for_withdrawal(session.connection.agent, session.warn)
     for line in describe_served(session.connection.agent, declared, session.note):
         session.display.say(visible(line))

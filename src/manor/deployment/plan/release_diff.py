@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from manor.client.wait import retry
 from manor.delivery.releases import equivalent_encodings
-from manor.deployment.missing_images import undelivered_images
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
 from manor.model.responses import RoleInfo
@@ -34,5 +33,7 @@ def _is_stored(agent: Client, path: str, text: bytes) -> bool:
 
 def describe_uploads(agent: Client, release: BuiltRelease) -> list[str]:
     """Return a line of `--dry-run` for each image that a node lacks."""
+    from manor.deployment.missing_images import undelivered_images
+
     layers = release.layers()
     return [f"would send {name}" for name in undelivered_images(agent, release) if name not in layers]

@@ -13,7 +13,6 @@ from msgspec import structs
 from manor.client.connection import Connection
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.release_diff import differs
-from manor.deployment.plan.rollback_target import is_current, leader_checks_volumes, rollback_target
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease, DeployFailed
@@ -67,6 +66,8 @@ def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) 
 
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
+    from manor.deployment.plan.rollback_target import is_current, leader_checks_volumes, rollback_target
+
     role = fetch_role(reads, project)
     if version is None and role.rollback_to is None:
         role = _without_setup_releases(reads, project, role)

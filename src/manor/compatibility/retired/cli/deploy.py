@@ -31,7 +31,8 @@ def deploy_project(
             self, session: Session, compiled: Compilation, review: Review, workspace: ExitStack
         ) -> list[BuiltRelease]:
             workspace.callback(lock.close)
-            return [adjust(release) for release in super().build(session, compiled, review, workspace)]
+            (built,) = super().build(session, compiled, review, workspace)
+            return [replace(adjust(built), compose=built.compose, orphans=built.orphans)]
 
     source = select_compose(DeployOptions.of(options))
     return run_compose(Adjusted(source), cluster_name, display).get(source.name)

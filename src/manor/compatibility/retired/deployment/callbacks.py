@@ -12,14 +12,15 @@ from manor.client.conditions.services import ServicesSettled
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Outcome, Say, to_stderr
+from manor.delivery.progress import Display
 from manor.deployment.change import (
     confirm_plans,
-    execute_plans,
     new_versions,
     verify_plans,
     warning_of_disruptions,
 )
-from manor.deployment.execute.executor import deliver_releases
+from manor.deployment.execute.executor import deliver_releases, execute_plans
+from manor.deployment.execute.rollback import request_rollback
 from manor.deployment.execute.verifier import verify_goals, wait_for_services
 from manor.deployment.findings import Finding, Review, Severity
 from manor.deployment.options import ChangeOptions
@@ -30,6 +31,7 @@ from manor.deployment.plan.steps import Plan
 from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
+from manor.model.responses import RoleInfo
 from manor.volume_operations.password_check import check_logins
 
 
@@ -125,3 +127,22 @@ def _settle(session: Session, goal: Goal, kill: Any) -> list[ServiceStatus]:
             return super().__call__(snapshot)
 
     return wait_for_services(session, goal, Killed(goal.project, goal.counts, goal.ready))
+
+
+def start_rollback(
+    agent: Client,
+    name: str,
+    role: RoleInfo,
+    target: str,
+    display: Display,
+    *,
+    is_named: bool,
+    accepted: Sequence[str] = (),
+    confirm: Callable[[list[str]], None] = lambda _: None,
+    allow_empty: Sequence[str] = (),
+) -> None:
+    session = Session(Connection(agent), display)
+    options = ChangeOptions(version=target if is_named else None, allow_empty=allow_empty)
+    while unseen := request_rollback(session, name, role, target, options, accepted):
+        confirm(unseen)
+        accepted = [*accepted, *unseen]
