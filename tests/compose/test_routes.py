@@ -207,6 +207,7 @@ def test_only_compress_needs_the_newest_ingress(known, compress, refused):
     [
         ([".cookie=true"], True),
         (["=true"], True),
+        ([".cookie"], True),
         ([".cookie=false", ".cookie.name=a"], None),
         ([".cookie.name=a", ".cookie.httpOnly=true"], {"name": "a"}),
         (
@@ -235,7 +236,12 @@ def test_sticky_sessions_are_never_dropped_silently(tmp_path):
     assert (
         "`sticky` is ignored" in Compiled(tmp_path, text % "true" + "    network_mode: host", own_sandbox=True).warnings
     )
-    for value, problem in (("{nmae: a}", "nmae"), ("{name: a b}", "invalid cookie name"), ("cookie", "true")):
+    for value, problem in (
+        ("{nmae: a}", "nmae"),
+        ("{name: a b}", "invalid cookie name"),
+        ("cookie", "true"),
+        ("{max-age: 1h}", "in seconds; write `3600`"),
+    ):
         with pytest.raises(ConfigError, match=f"compose.yaml:5:.*{problem}"):
             Compiled(tmp_path, text % value)
     with pytest.raises(ConfigError, match="give them `networks`"):
@@ -320,3 +326,24 @@ def test_a_deployment_checks_the_port_that_the_cluster_routes_to(tmp_path, expos
 def test_listings_show_a_loopback_address():
     routes = declared_routes("shop/db", {"publish": ["127.0.0.1:5433:5432", "53:53/udp"]})
     assert [route.summary for route in routes] == ["127.0.0.1:5433->5432", "53->53/udp"]
+
+
+@pytest.mark.parametrize(
+    ("cookie", "is_discarded"),
+    [
+        ("domain: hop.test", True),
+        ("name: __Secure-id", True),
+        ("name: __Host-id, secure: true, path: /app", True),
+        ("domain: .Shop.test", False),
+        ("name: __Host-id, same-site: none", False),
+    ],
+)
+def test_a_cookie_that_browsers_discard_gets_a_warning(tmp_path, cookie, is_discarded):
+    text = WEB + "    x-manor: {routes: [{domain: www.shop.test, sticky: {%s}}]}\n"
+    assert ("browsers discard" in Compiled(tmp_path, text % cookie).warnings) == is_discarded
+
+
+def test_a_second_target_for_a_published_port_gets_a_warning(tmp_path):
+    text = WEB + "    ports: ['8080:80', '%s']\n"
+    assert "port 8080 already leads to 80, so this is ignored" in Compiled(tmp_path, text % "8080:81").warnings
+    assert not Compiled(tmp_path, text % "8080:81/udp").warnings

@@ -51,6 +51,8 @@ def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
         if route.sticky and is_on_host_network(service):
             service.warn(path, "`sticky` is ignored with `network_mode: host`; remove one of the two")
             by_key[path] = route = msgspec.structs.replace(route, sticky=False)
+        if route.sticky_cookie and (objection := route.sticky_cookie.browser_objection(route.domain)):
+            service.warn((*path, "sticky"), f"browsers discard the sticky cookie, because {objection}")
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
             if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
                 service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")
@@ -144,7 +146,9 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
             for path, text in texts.items():
                 with contextlib.suppress(ValueError):  # the role's schema reports it
                     route = parse(text, f"{service.project.name}/{service.name}")
-                    sources.setdefault((service.name, str(route)), (route, service, path))
+                    first, _, _ = sources.setdefault((service.name, str(route)), (route, service, path))
+                    if first.target != route.target:
+                        service.warn(path, f"{route} already leads to {first.target}, so this is ignored; remove it")
         for path, declared in routes(service).items():
             route = long_route(f"{service.project.name}/{service.name}", declared)
             if (service.name, str(route)) in sources:

@@ -13,10 +13,10 @@ _COOKIE: Final = "loadbalancer.sticky.cookie."
 
 
 def sticky_option(labels: Mapping[str, str], warn: Callable[[str], None]) -> Data | bool:
-    """Return the option. `labels` are in lower case; as in Traefik, any attribute of the cookie turns it on."""
+    """Return the option. `labels` are in lower case; as in Traefik, an attribute or an empty switch turns it on."""
     attributes = {key: value for key, value in labels.items() if key.startswith("loadbalancer.sticky.")}
     attributes.pop(_SWITCHES[1], None)
-    switches = [is_true(labels[key]) for key in _SWITCHES if key in labels]
+    switches = [is_true(labels[key] or "true") for key in _SWITCHES if key in labels]
     if not all(switches) or not (switches or attributes):
         return False
     cookie: Data = {}
