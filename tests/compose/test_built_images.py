@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.assemble.build_images import build as build_images
 from manor.deployment.assemble.executables import check_executables
@@ -21,6 +22,7 @@ from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
+from manor.deployment.routes import routes_of
 from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import finished
@@ -217,3 +219,25 @@ def test_an_account_that_the_image_lacks_is_named_at_its_line(project, monkeypat
             Review(print).report(check_accounts(*write(option)))
     Review(print).report(check_accounts(*write("user: app")))
     Review(print).report(check_accounts(*write("user: apq", image="newer")))  # it is not built
+
+
+@pytest.mark.system
+def test_a_domain_takes_the_only_port_that_its_image_exposes(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    compose = "services: {web: {image: 'oci:image', x-manor: {domains: [shop.test]}}}"
+
+    def build(*ports):
+        shutil.rmtree(project.root / "image", ignore_errors=True)
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        write_layout(project.root / "image", [layer("app")], Cmd=["/app"], ExposedPorts={port: {} for port in ports})
+        compiled = Compiled(project.root, compose)
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--layered", "--force", "shop-web")
+        return finished(compiled)
+
+    release = build("2368/tcp", "53/udp")
+    assert [(route.address, route.target) for route in routes_of(release)] == [("shop.test", 2368)]
+    assert [config.readiness.tcp for *_, config in release.built(release.spec.daemons)] == ["2368"]
+    with pytest.raises(ConfigError, match="the image exposes 22/tcp, 3000/tcp; write"):
+        build("22/tcp", "3000/tcp")

@@ -16,7 +16,7 @@ import msgspec
 from manor.compose.network_mode import anchor_volume, network_owner
 from manor.compose.networks import network_options
 from manor.compose.parser.model import Data
-from manor.compose.ports import listening_ports
+from manor.compose.ports import domains_on_image_port, listening_ports
 from manor.compose.privileges import privilege_options
 from manor.compose.process import process_options, start_rules
 from manor.compose.service import Service
@@ -43,7 +43,7 @@ def image_overrides(service: Service) -> Data:
         "expose": ports,
         "health-check": _health_check(service),
         "start-rules": start_rules(service, ports),
-        "ready-port": ready_port or ("exposed" if is_unchanged_server else None),
+        "ready-port": ready_port or ("exposed" if is_unchanged_server or domains_on_image_port(service) else None),
     }
     program = {"entrypoint": spec.entrypoint, "command": spec.command or None}  # Docker ignores an empty command
     return {key: words for key, words in program.items() if words is not None} | given(options)

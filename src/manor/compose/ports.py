@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -14,7 +15,7 @@ from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
 from manor.model.allowances import Allowances
-from manor.model.ingress.route_options import DeclaredRoute
+from manor.model.ingress.route_options import DOMAIN_PATTERN, DeclaredRoute
 from manor.model.ingress.routes import (
     HOST_MODE_SUFFIX,
     ROUTES_PER_DAEMON_MAX,
@@ -56,7 +57,21 @@ def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
             if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
                 service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")
-    return by_key
+    return by_key | {path: DeclaredRoute(domain=host) for path, host in domains_on_image_port(service).items()}
+
+
+def domains_on_image_port(service: Service) -> dict[KeyPath, str]:
+    """Return the domains for which the file names no port. They become routes, which default to the image's."""
+    if _http_ports(service):
+        return {}
+    hosts = {path: domain.lower() for path, domain in _written_domains(service).items() if isinstance(domain, str)}
+    return {path: host for path, host in hosts.items() if re.fullmatch(DOMAIN_PATTERN, host)}
+
+
+def _written_domains(service: Service) -> dict[KeyPath, object]:
+    written = service.extension.get("domains") or []
+    listed = written if isinstance(written, list) else [written]
+    return {("x-manor", "domains", index): domain for index, domain in enumerate(listed)}
 
 
 def _http_ports(service: Service) -> list[int]:
@@ -83,17 +98,16 @@ def domains(service: Service) -> list[str]:
 
 
 def _domains(service: Service) -> dict[KeyPath, str]:
-    written = service.extension.get("domains") or []
     candidates = _http_ports(service)
+    on_image_port = domains_on_image_port(service)
     by_key: dict[KeyPath, str] = {}
-    for index, domain in enumerate(written if isinstance(written, list) else [written]):
+    for path, domain in _written_domains(service).items():
         host, _, port = str(domain).lower().partition(":")
-        path = ("x-manor", "domains", index)
         if not isinstance(domain, str) or (port and not port.isdecimal()):
             service.error(path, "not a domain; write `example.com` or `example.com:8000`, without a scheme or path")
         elif port or len(candidates) == 1:
             by_key[path] = f"{host}:{port or candidates[0]}"
-        else:
+        elif path not in on_image_port:
             service.error(path, f"cannot tell which port serves `{host}`; write `{host}:PORT`")
     return by_key
 

@@ -13,8 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from manor.compose.compiler import CompiledProject, role_position
-from manor.compose.parser.model import Project
-from manor.compose.service import KeyPath
+from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.ports import domains_on_image_port
+from manor.compose.service import KeyPath, Service
 from manor.compose.yaml_output import scalars_as_text
 from manor.config import nodes
 from manor.config.dialect import VERWALTER
@@ -47,12 +48,26 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
         problems = [(problem.path, problem.text) for problem in error.problems]
     if problems:
         raise ConfigError([Problem(role_position(project, path), text) for path, text in problems])
+    _require_lone_ports(project, release.spec)
     services = release.spec.services
     mounted = {
         services[name].image: mounted_paths(compiled.containers[container]["setup"], compiled.root)
         for name, container in compiled.images.items()
     }
     return dataclasses.replace(release, compose=project, mounted=mounted)
+
+
+def _require_lone_ports(project: Project, spec: ReleaseSpec) -> None:
+    """Raise ConfigError for a domain that takes its port from an image with none, or with several."""
+    diagnostics = Diagnostics()
+    for name in sorted(project.spec.services.keys() & spec.daemons.keys()):
+        service = Service(name, project, diagnostics)
+        ports = [port for port in spec.daemons[name].exposed_ports if port.endswith("/tcp")]
+        if len(ports) != 1:
+            cause = f"the image exposes {', '.join(ports[:5]) or 'no TCP port'}"
+            for path, host in domains_on_image_port(service).items():
+                service.error(path, f"cannot tell which port serves `{host}`, since {cause}; write `{host}:PORT`")
+    diagnostics.raise_errors()
 
 
 def release_of(directory: Path, name: str, role: ProjectRole) -> BuiltRelease:
