@@ -65,6 +65,7 @@ def test_a_path_with_content_is_a_shipped_volume_unless_nobody_writes_there(proj
         "PG_VERSION",
         "pgdata/PG_VERSION",
         "18/docker/PG_VERSION",
+        "pgdata/PG_VERSION .DS_Store",
         "ibdata1",
         "dump.rdb",
         "mnesia/a",
@@ -86,6 +87,23 @@ def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(pro
     volumes = project(services).config("app").named_volumes
     warnings = project(services, [f"plugins/{file}"], volumes=volumes).warnings
     assert f"plugins/{file} are not shipped" in warnings if is_reported else warnings == ""
+
+
+@pytest.mark.parametrize("name", [".DS_Store", "._a.sql", "Thumbs.db", "desktop.ini", "a.sql:Zone.Identifier"])
+def test_a_file_managers_own_files_change_nothing(project, tmp_path, name):
+    def outcome(files):
+        for file in files:
+            (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / file).touch()
+        subprocess.run(["git", "-C", tmp_path, "add", "--force", *files], check=True)
+        compiled = project({"db": ["./init:/init", "./conf:/conf:ro", "./data:/data"]})
+        inputs = [step.counts(ProjectFiles(tmp_path)) for step in compiled.containers["shop-db"].setup[1:]]
+        return inputs, compiled.native.sources.records(), compiled.warnings
+
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    clean = outcome(["init/a.sql", "init/more/b.sql", "conf/a", "data/.gitkeep"])
+    assert outcome([f"{parent}/{name}" for parent in ("init", "init/more", "conf", "data")]) == clean
+    assert outcome(["conf/.htaccess"]) != clean
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro"])

@@ -12,7 +12,7 @@ from __future__ import annotations
 import enum
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cached_property
 from pathlib import Path, PurePosixPath
 from typing import Final
@@ -20,6 +20,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manor.compose.desktop_files import without_desktop_files
 from manor.compose.git_files import is_ignored
 from manor.compose.mount_history import MountHistory
 from manor.compose.mount_options import declared_kinds
@@ -87,6 +88,11 @@ def _is_missing_file(path: Path) -> bool:
     return not os.path.exists(path) and _PROJECT_FILE_NAME.fullmatch(path.name) is not None
 
 
+def _content(names: Iterable[str]) -> set[str]:
+    """Return the entries that make a directory count as not empty."""
+    return set(without_desktop_files(names)) - PLACEHOLDERS
+
+
 def _has_server_files(names: set[str]) -> bool:
     """Return whether these are the files of a database server. Merged into a live database, they would corrupt it."""
     return bool(servers_in(names)) or PurePosixPath(RABBITMQ.default).name in names
@@ -99,7 +105,7 @@ def _is_database(directory: Path, names: set[str], depth: int = 0) -> bool:
     """
     if _has_server_files(names):
         return True
-    entries = names - PLACEHOLDERS
+    entries = _content(names)
     if depth == _DATABASE_DEPTH_MAX or (depth == 0 and len(entries) != 1):
         return False
     below = (directory / name for name in entries)
@@ -110,7 +116,7 @@ def _is_database(directory: Path, names: set[str], depth: int = 0) -> bool:
 def _sign_of_data(root: Path, path: Path) -> str | None:
     try:
         names = set(os.listdir(path))
-        if names <= PLACEHOLDERS:
+        if not _content(names):
             return "it is empty"
         if _is_database(path, names):
             return "it holds a database"
@@ -195,7 +201,7 @@ class BindSources:
         if not source.path.is_relative_to(self._root):
             return False
         try:
-            return set(os.listdir(source.path)) <= PLACEHOLDERS
+            return not _content(os.listdir(source.path))
         except OSError as error:
             return isinstance(error, FileNotFoundError)
 
@@ -234,7 +240,7 @@ class BindSources:
             return source.path
         for directory, subdirectories, files in os.walk(source.path):
             parent = Path(directory)
-            names = {name for name in (*subdirectories, *files) if parent / name not in self._sources} - PLACEHOLDERS
+            names = _content(name for name in (*subdirectories, *files) if parent / name not in self._sources)
             if _has_server_files(names):
                 names.clear()
             if unshipped := names.intersection(files):

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
 from manor.compose.mount_notices import setting_for
 from manor.compose.parser.resolve import shown_path
@@ -31,6 +32,7 @@ TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 _NO_SQLITE_JOURNALS: Final = tuple(
     f"!*.{name}-{suffix}" for name in ("db", "sqlite", "sqlite3") for suffix in ("wal", "shm", "journal")
 )
+_NO_DESKTOP_FILES: Final = tuple(f"!/**/{pattern}" for pattern in DESKTOP_FILES)
 _LIKELY_FILE: Final = re.compile(r".*\.(?!d$)\w+|.*(file|passwd)")
 _EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
 _INSTEAD_OF_DOCKER: Final = {
@@ -199,12 +201,13 @@ class Binds:
         apart = {inner.path for inner in (*self._sources.volumes_inside(source), *self._sources.data_inside(source))}
         volumes = sorted({str(path.relative_to(source.path)) for path in apart} | self._covered(source))
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
-        rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *(f"!/{glob.escape(path)}" for path in volumes + secrets)]
+        rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *_NO_DESKTOP_FILES]
+        rules += [f"!/{glob.escape(path)}" for path in volumes + secrets]
         yield Tagged("Copy", {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True})
         yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
         if secrets:
             yield Tagged("Text", {f"{inside}/{path}": "" for path in secrets})
-        tracked = tracked_files(source.path) if source.kind is Kind.SHIPPED else []
+        tracked = without_desktop_files(tracked_files(source.path)) if source.kind is Kind.SHIPPED else []
         if tracked:
             yield Tagged("Text", {inside + TRACKED_SUFFIX: format_tracked(tracked)})
 
@@ -228,5 +231,6 @@ class Binds:
         """
         project = self._service.project
         declared = sorted(secret_files(project))
-        beside = [file for file in project.directory.iterdir() if SECRET_NAME.search(file.name)]
+        names = without_desktop_files(os.listdir(project.directory))
+        beside = [project.directory / name for name in names if SECRET_NAME.search(name)]
         return sorted({file for file in declared + beside if source.path in file.parents and os.path.isfile(file)})
