@@ -33,6 +33,7 @@ from manor.cantal.gossip.codec import Codec
 from manor.cantal.promql.arrays import Vector
 from manor.model import reports, schedule
 from manor.model.limits import scaled_timeout
+from manor.model.schedule_parts import Schedule
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.trust.keys import ClusterKeys
 from manor.trust.requests import sign
@@ -184,9 +185,11 @@ class SimulatedNode:
         self.envelope, self.adopted_at = envelope, time.time()
         placed = {"nodes": {self.name: envelope.data["nodes"].get(self.name, {})}}
         ready = {
-            f"{role}/{name}.{index}": reports.Instance(state="ready", since=self._started_ms, image=entry["image"])
-            for role, _, name, entry in schedule.entries(placed)
-            for index in range(schedule.count_of(entry))
+            placement.instance_name(index): reports.Instance(
+                state="ready", since=self._started_ms, image=placement.image
+            )
+            for placement in Schedule(placed).placements
+            for index in range(placement.count)
         }
         self.instances = {name: self.instances.get(name, instance) for name, instance in ready.items()}
         self.report_due.set()

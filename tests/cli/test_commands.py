@@ -29,7 +29,7 @@ from manor.model.role_state import Setup
 from manor.model.schedule_parts import Schedule
 from manor.model.views.releases import ReleaseInfo
 from manor.provision.clusters import Cluster, ClusterFile
-from tests.client.responses import decoding
+from tests.client.responses import decoding, release_base
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
 
@@ -71,7 +71,7 @@ def manor(tmp_path, monkeypatch, capsys):
     envelope = {"data": schedule()}
     responses = {"/v1/schedule": envelope, "/v1/nodes": nodes("shop/web-a.0"), "/v1/releases/shop": {}}
     responses["/v1/nodes?brief=1"] = responses["/v1/nodes"]
-    responses["/v1/delivery/base/shop/v3"] = {"release": {}}
+    responses["/v1/delivery/base/shop/v3"] = release_base({})
     responses["/v1/status"] = Status(leader=Leader(hostname="a"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))

@@ -3,6 +3,11 @@
 import msgspec
 
 
+def release_base(release):
+    """Return the response of `/v1/delivery/base`."""
+    return {"release": release, "fingerprint_key": "00", "machine": "x86_64"}
+
+
 def decode(response, into=object):
     """Return a response, given as JSON or as structs, as a client would decode it. An exception is raised."""
     if isinstance(response, Exception):

@@ -30,6 +30,7 @@ from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.remote import Remote, RemoteFailed, RootRefused
 from manor.verwalter.default_sandbox import DefaultSandbox
 from tests.client.clock import VirtualClock
+from tests.client.responses import release_base
 from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import edit_input, simulate
 
@@ -295,7 +296,7 @@ class TroubledCluster(VirtualClock):
             "/v1/placement": lambda: offers,
             "/v1/logs/shipped/shop": list,
             "/v1/default-sandbox": lambda: DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),
-            **{f"/v1/delivery/base/shop/{name}": lambda name=name: {"release": releases[name]} for name in releases},
+            **{f"/v1/delivery/base/shop/{name}": lambda name=name: release_base(releases[name]) for name in releases},
         }
 
     def _is_led(self, node):

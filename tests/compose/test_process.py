@@ -20,7 +20,7 @@ from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.steps.image_config import lithos_config
 from manor.vagga.steps.image_overrides import ImageConfig
-from tests.client.responses import decoding_method
+from tests.client.responses import decoding_method, release_base
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401
 from tests.compose.test_local import manor, prepare  # noqa: F401
 from tests.compose.unbuilt_release import release_with
@@ -171,7 +171,7 @@ class Agent:
 
     def __init__(self, removed=None):
         cache = InstanceInfo(name="", role="shop", daemon="cache", process="", version="", node="node3", state="ready")
-        self.responses = {"/v1/instances": [cache], "/v1/delivery/base/shop/v1": {"release": removed}}
+        self.responses = {"/v1/instances": [cache], "/v1/delivery/base/shop/v1": release_base(removed)}
 
     @decoding_method
     def get(self, path):

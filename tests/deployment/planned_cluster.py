@@ -11,6 +11,7 @@ from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer
 from manor.model.schedule_parts import Schedule
+from tests.client.responses import release_base
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate
 
 
@@ -77,7 +78,7 @@ class PlannedCluster:
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),
         }
         for version, release in self._play.runtime.get("shop", {}).items():
-            responses[f"/v1/delivery/base/shop/{version}"] = {"release": release}
+            responses[f"/v1/delivery/base/shop/{version}"] = release_base(release)
         route = path.partition("?")[0]
         if route not in responses:
             raise Refused("not found", 404, {})

@@ -40,7 +40,7 @@ from manor.model.output_page import OutputPage
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Problem, Problems, RoleInfo, Status
 from tests.client.clock import virtual_clock
-from tests.client.responses import decoding, decoding_method
+from tests.client.responses import decoding, decoding_method, release_base
 from tests.compose.unbuilt_release import release_with
 
 __all__ = ["virtual_clock"]
@@ -184,7 +184,7 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
             return {"hash": ""}
         if path == "/v1/roles":
             return {"site": answers.pop(0)}
-        return {} if path.startswith("/v1/nodes") else {"release": {}}
+        return {} if path.startswith("/v1/nodes") else release_base({})
 
     monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
@@ -402,7 +402,7 @@ def test_the_later_steps_are_imported_while_vagga_builds(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("image", "comparisons"), [("web.1", 1), ("web.2", 0)])
 def test_a_node_compares_a_release_only_if_it_has_the_running_images(tmp_path, image, comparisons):
-    responses = {"/v1/delivery/base/shop/v1": {"release": {"daemons": {"web": {"image": "web.1"}}}}}
+    responses = {"/v1/delivery/base/shop/v1": release_base({"daemons": {"web": {"image": "web.1"}}})}
     agent = Mock(get=decoding(lambda path: responses.get(path, {})))
     spec = ReleaseSpec.read({"daemons": {"web": {"image": image}}})
     release = BuiltRelease("shop", ProjectRole(image="web"), tmp_path, image, spec)
@@ -417,7 +417,7 @@ def test_a_rollback_goes_to_the_named_version_or_nowhere():
 
     @decoding
     def get(path):
-        return {} if path.startswith("/v1/nodes") else {"site": role, "release": {}}
+        return {} if path.startswith("/v1/nodes") else {"site": role} if path == "/v1/roles" else release_base({})
 
     agent = SimpleNamespace(get=get, send_action=sent.append)
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):

@@ -11,7 +11,7 @@ from manor.deployment.state import fetch_state
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.guarantees import Effect, Topic
-from tests.client.responses import decoding
+from tests.client.responses import decoding, release_base
 from tests.compose.unbuilt_release import unbuilt_release
 
 DATA = {"/db": {"volume": "data"}}
@@ -60,7 +60,7 @@ def test_the_guarantees_of_a_rollback_to_the_old_name(tmp_path, options):
     responses = {
         "/v1/schedule": {"data": {"state": {"shop": state}}},
         "/v1/nodes": {},
-        "/v1/delivery/base/shop/v2": {"release": renamed.document},
+        "/v1/delivery/base/shop/v2": release_base(renamed.document),
     }
     reads = SimpleNamespace(get=decoding(responses.__getitem__))
 

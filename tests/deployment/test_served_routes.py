@@ -21,7 +21,7 @@ from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status
 from tests.client.clock import virtual_clock
-from tests.client.responses import decoding
+from tests.client.responses import decoding, release_base
 from tests.compose.unbuilt_release import release_with
 from tests.deployment.built_project import deploy_built
 
@@ -130,7 +130,7 @@ def port_taken():
         },
         "/v1/certificates": [],
         "/v1/nodes": {},
-        "/v1/delivery/base/shop/v1": {"release": {}},
+        "/v1/delivery/base/shop/v1": release_base({}),
         "/v1/roles": {"shop": {"version": "v1", "declared_by": "release"}},
         "/v1/nodes?brief=1": {"a": node({"text": "in use", "port": "8000/tcp", "cannot_bind": True})},
     }

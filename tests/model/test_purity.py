@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import manor.model
-from manor.model import reports, responses, schedule_parts
+from manor.model import reports, responses, role_state, schedule_parts
 
 PURE_LIBRARIES = {
     *("__future__", "collections", "contextlib", "copy", "dataclasses", "datetime", "enum", "fnmatch", "fractions"),
@@ -57,4 +57,5 @@ def test_structs_are_frozen(module):
     structs = [value for value in vars(module).values() if isinstance(value, msgspec.StructMeta)]
     mutable = [struct for struct in structs if not struct.__struct_config__.frozen]
     assert len(structs) > 5
-    assert set(mutable) <= {msgspec.Struct}
+    # The scheduler modifies its own copies of the two states.
+    assert set(mutable) <= {msgspec.Struct, role_state.RoleState, role_state.ClusterState}

@@ -33,12 +33,13 @@ from manor.model.schedule import (
     parse_result,
     patch_between,
     share_unchanged,
-    summary,
     true_parents,
 )
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
 from manor.verwalter.election.scenario import Scenario
 from manor.verwalter.election.simulation import World
+from manor.verwalter.scheduler.explain import summary
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.floats(allow_nan=False, allow_infinity=False)
@@ -218,4 +219,4 @@ def test_wrong_types_are_treated_as_empty_and_said() -> None:
 def test_an_entry_without_a_version_has_that_of_its_role():
     old = {"roles": {"site": {"version": "v1"}}}
     new = old | {"nodes": {"a": {"roles": {"site": {"daemons": {"web": {"instances": 1}}}}}}}
-    assert summary(old, new) == ["site: web of v1 on a: 0 -> 1"]
+    assert summary(Schedule(old), Schedule(new)) == ["site: web of v1 on a: 0 -> 1"]

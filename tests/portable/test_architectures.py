@@ -12,6 +12,7 @@ from manor.deployment.assemble.node_build import NodeBuild, choose_node
 from manor.deployment.release import DeployFailed
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, NodeReport, RoleInfo
+from tests.client.responses import decode, decoding_method, release_base
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}
@@ -85,14 +86,15 @@ class Agent:
     def __init__(self, **hosts):
         self.hosts, self.opened = hosts, []
 
-    def get(self, path, kind=None):
+    @decoding_method
+    def get(self, path):
         if path.startswith("/v1/nodes"):
             return {name: {"state": "dead" if name == "dead" else "alive"} for name in self.hosts}
-        return self.hosts[path.partition("node=")[2]] if kind else {"machine": "x86_64"}
+        return self.hosts[path.partition("node=")[2]] if "node=" in path else release_base({})
 
-    def send(self, method, path, body):
+    def send(self, method, path, body, into):
         self.opened.append(path)
-        return {"id": "1"}
+        return decode({"id": "1"}, into)
 
 
 def host(machine, last_used=0.0, *, version=VERSION, enabled=True):

@@ -11,7 +11,6 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 
 from manor.backup.volume_mount import mount_privately
@@ -32,7 +31,7 @@ from manor.volume_operations.save import _new_file
 from manor.volume_operations.sources import stage
 from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.disk.volume import Volume
-from tests.client.responses import decoding
+from tests.client.responses import decoding, decoding_method
 from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
 
@@ -85,14 +84,15 @@ class Nodes(Transfer):
         self.step()
         return answer_to(self.play, **action)
 
-    def get(self, path, into=dict):
+    @decoding_method
+    def get(self, path):
         if path == "/v1/status":
             return Status(leader=Leader(hostname="n1"))
         if path == "/v1/nodes?brief=1":  # none is known to be too old to spool an archive
             return {}
         if path == "/v1/nodes":  # too old for operations
             report = {"id": "n1", "hostname": "n1", "at": 0, "commands": self.commands}
-            return msgspec.convert({"n1": {"report": report}}, into)
+            return {"n1": {"report": report}}
         return {"data": self.play.round().outcome.data}
 
     def on_node(self, node, operation, key, **streams):

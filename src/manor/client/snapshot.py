@@ -39,11 +39,6 @@ def fetch_schedule(agent: _Agent) -> Schedule:
     return agent.get("/v1/schedule", ScheduleResponse).schedule
 
 
-def schedule_of(envelope: Mapping[str, Any]) -> Schedule:
-    """Return the schedule in a response of `/v1/schedule`."""
-    return Schedule(envelope.get("schedule") or envelope.get("data") or {})
-
-
 class ClusterView(ClusterServices, frozen=True):
     """The cluster as a client reads it, from routes that older nodes have too."""
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-import msgspec
-
 from manor.client.connection import Connection
 from manor.delivery.origin import Origin
 from manor.http.client import Client, Refused
@@ -16,12 +14,14 @@ from manor.model.responses import RoleInfo
 
 
 def fetch_roles(agent: Client | Connection) -> dict[str, RoleInfo]:
-    return {name: convert_leniently(role or {}, RoleInfo) for name, role in agent.get("/v1/roles").items()}
+    """Return all roles. An older node passes on whatever a custom scheduler wrote, so they are read leniently."""
+    roles = agent.get("/v1/roles", dict[str, dict[str, object] | None])
+    return {name: convert_leniently(role or {}, RoleInfo) for name, role in roles.items()}
 
 
 def fetch_role(agent: Client | Connection, name: str) -> RoleInfo:
     """Return a role, or an empty one if the cluster does not list it."""
-    return convert_leniently(agent.get("/v1/roles").get(name) or {}, RoleInfo)
+    return fetch_roles(agent).get(name, RoleInfo())
 
 
 def fetch_release(agent: Client | Connection, project: str, version: str | None) -> ReleaseSpec:
@@ -34,7 +34,7 @@ def fetch_release_file(agent: Client | Connection, project: str, version: str | 
     if version is None:
         return {}
     try:
-        return dict(agent.get(f"/v1/delivery/base/{project}/{version}")["release"])
+        return dict(fetch_base(agent, project, version).release)
     except Refused as error:
         if error.status != 404:
             raise
@@ -44,7 +44,7 @@ def fetch_release_file(agent: Client | Connection, project: str, version: str | 
 def fetch_base(agent: Client | Connection, project: str, version: str | None = None) -> ReleaseBase:
     """Return what a release is built on. A connection shares the response with `fetch_release`."""
     path = f"/v1/delivery/base/{project}" + (f"/{version}" if version else "")
-    return msgspec.convert(agent.get(path), ReleaseBase)
+    return agent.get(path, ReleaseBase)
 
 
 def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:

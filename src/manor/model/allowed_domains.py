@@ -10,7 +10,6 @@ import re
 import msgspec
 
 from manor.model.ingress.route_options import DOMAIN_PATTERN
-from manor.model.schedule import found_at
 
 
 class DomainAllowance(msgspec.Struct, frozen=True, kw_only=True):
@@ -20,13 +19,3 @@ class DomainAllowance(msgspec.Struct, frozen=True, kw_only=True):
 
 def is_exact_domain(text: str) -> bool:
     return re.fullmatch(DOMAIN_PATTERN, text) is not None and "*" not in text
-
-
-def read_allowed_domains(schedule: object) -> dict[str, str]:
-    """Return the role of each allowed domain."""
-    stored = found_at(schedule, "state", "_cluster", "allowed_domains")
-    try:
-        allowances = msgspec.convert(stored or {}, dict[str, DomainAllowance])
-    except msgspec.ValidationError:  # a custom scheduler's own state
-        return {}
-    return {domain: allowance.role for domain, allowance in allowances.items() if allowance.role is not None}

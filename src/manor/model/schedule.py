@@ -414,46 +414,6 @@ def _compare(path: str, old: Any, new: Any) -> Iterator[Difference]:
         yield Difference(path, "change", old, new)
 
 
-def summary(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Return a readable line for each changed version and instance count."""
-    lines = []
-    before, after = _placed(old), _placed(new)
-    for role in sorted({*old.get("roles", {}), *new.get("roles", {})}):
-        versions = [str((schedule.get("roles", {}).get(role) or {}).get("version")) for schedule in (old, new)]
-        if versions[0] != versions[1]:
-            lines.append(f"{role}: version {versions[0]} -> {versions[1]}")
-    for key in sorted(before.keys() | after.keys()):
-        if before.get(key, 0) != after.get(key, 0):
-            lines.append(f"{key[0]}: {key[2]} of {key[3]} on {key[1]}: {before.get(key, 0)} -> {after.get(key, 0)}")
-    return lines
-
-
-def _placed(data: Mapping[str, Any]) -> dict[tuple[str, str, str, str], int]:
-    """Count the instances by role, node, daemon and version."""
-    counts: dict[tuple[str, str, str, str], int] = {}
-    for role, host, name, entry in entries(data):
-        version = entry.get("version") or found_at(data, "roles", role, "version") or "no version"
-        key = (role, host, str(entry.get("daemon") or name), str(version))
-        counts[key] = counts.get(key, 0) + count_of(entry)
-    return counts
-
-
-def entries(data: Mapping[str, Any]) -> Iterator[tuple[str, str, str, Mapping[str, Any]]]:
-    """Yield the role, host, name and content of every placed lithos entry, skipping data of other shapes."""
-    nodes = data.get("nodes")
-    for host, node in sorted(nodes.items()) if isinstance(nodes, Mapping) else ():
-        for role, part in sorted(node.get("roles", {}).items()):
-            daemons = part.get("daemons") if isinstance(part, _MAPPING) else None
-            for name, entry in sorted(daemons.items()) if isinstance(daemons, _MAPPING) else ():
-                if isinstance(entry, _MAPPING):
-                    yield role, host, name, entry
-
-
-def count_of(entry: Mapping[str, Any]) -> int:
-    count = entry.get("instances", 1)
-    return min(count, COUNT_MAX) if type(count) is int else 0
-
-
 def found_at(data: object, *path: str) -> object:
     """Return the value at a path of keys; None if it is missing, or the path crosses a non-mapping."""
     for key in path:

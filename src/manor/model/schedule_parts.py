@@ -12,24 +12,35 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
+from manor.model.allowed_domains import DomainAllowance
 from manor.model.documents import convert_leniently
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.responses import RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
-from manor.model.schedule import count_of, entries, found_at
+from manor.model.schedule import COUNT_MAX, found_at
 from manor.volumes.operation import Operation
 from manor.volumes.pin import VolumePin
 
 S = TypeVar("S", bound=Struct)
-ScheduleData = Mapping[str, Any]
+_MAPPING = (dict, Mapping)  # checking for dict first is several times faster
+
+# Released programs index and serialise the schedules that they get, so a `Schedule` is its JSON at run time.
+# The type checker does not see that, and rejects any such use here.
+if TYPE_CHECKING:
+
+    class _Document:
+        def __init__(self, document: Mapping[str, Any]) -> None: ...
+        def __len__(self) -> int: ...
+else:
+    _Document = dict
 
 
 class ScheduledJob(Struct, frozen=True, kw_only=True):
@@ -118,8 +129,19 @@ class Placement(Struct, frozen=True, gc=False):
     host: str
     process: str
     daemon: str
-    version: str
     count: int
+    # None if lithos does not run the role.
+    sandbox: str | None
+    # None if the entry names none, so that the role's applies.
+    version: str | None
+    image: str | None
+    # The entry's variable `port`, as the scheduler wrote it.
+    port: object
+    # Whether it is on the side of a blue-green update that does not serve.
+    is_hidden: bool
+
+    def instance_name(self, number: int) -> str:
+        return f"{self.process}.{number}" if self.sandbox is None else f"{self.sandbox}/{self.process}.{number}"
 
 
 class _Endpoint(Struct, frozen=True):
@@ -127,7 +149,7 @@ class _Endpoint(Struct, frozen=True):
     ready: bool = False
 
 
-class Schedule(dict[str, Any]):
+class Schedule(_Document):
     """The leader's decisions. Readers share the decoded parts, and must not modify them.
 
     `Schedule()` stands for a cluster that has none yet, and is false.
@@ -140,11 +162,11 @@ class Schedule(dict[str, Any]):
     @property
     def document(self) -> Mapping[str, Any]:
         """The JSON, for code that passes a part on with its unknown fields."""
-        return self
+        return cast("Mapping[str, Any]", self)
 
     def _table(self, *path: str) -> Mapping[str, Any]:
         part = found_at(self, *path)
-        return part if isinstance(part, Mapping) else {}
+        return part if isinstance(part, _MAPPING) else {}
 
     # Roles.
 
@@ -159,9 +181,13 @@ class Schedule(dict[str, Any]):
     def sandbox_of(self, role: str) -> str:
         return self.role(role).sandbox or role
 
-    def is_supervised(self, role: str) -> bool:
-        """Return whether lithos runs the role's instances. A role opts out with a `sandbox` of null."""
-        return self._table("roles", role).get("sandbox", role) is not None
+    def roles_in(self, sandbox: str) -> list[str]:
+        return [name for name, part in self._table("roles").items() if part.get("sandbox", name) == sandbox]
+
+    def version_of(self, role: str) -> str | None:
+        """Return a role's version as text. A custom scheduler may write a number."""
+        version = found_at(self, "roles", role, "version")
+        return None if version is None else str(version)
 
     def project_of(self, role: str) -> ProjectSection | None:
         """Return the Compose project that the role's running release was compiled from."""
@@ -171,20 +197,20 @@ class Schedule(dict[str, Any]):
         """Return the scheduler's share of a role's summary. The rest comes from the nodes' reports."""
         part = self._table("roles", role)
         info = {key: found_at(part, "info", key) for key in ("title", "error")}
-        version = None if part.get("version") is None else str(part["version"])
         verdict = found_at(self, "state", role, "watch", "verdict")
-        return convert_leniently({**part, **info, "version": version, "verdict": verdict}, RoleInfo)
+        return convert_leniently({**part, **info, "version": self.version_of(role), "verdict": verdict}, RoleInfo)
 
     # Nodes.
 
     @cached_property
     def placements(self) -> Sequence[Placement]:
         """All lithos entries, sorted by node, role and name."""
-        placements = []
-        for role, host, process, entry in entries(self):
-            daemon = str(entry.get("daemon") or process)
-            version = str(entry.get("version") or found_at(self, "roles", role, "version") or "")
-            placements.append(Placement(role, host, process, daemon, version, count_of(entry)))
+        sandboxes = {role: self._table("roles", role).get("sandbox", role) for role in self._table("roles")}
+        placements: list[Placement] = []
+        for host in sorted(self._table("nodes")):
+            for role, part in sorted(self._table("nodes", host, "roles").items()):
+                if isinstance(part, _MAPPING) and isinstance(part.get("daemons"), _MAPPING):
+                    placements += _read_placements(role, host, sandboxes.get(role, role), part)
         return placements
 
     @cached_property
@@ -239,7 +265,7 @@ class Schedule(dict[str, Any]):
     @cached_property
     def cluster(self) -> ClusterState:
         """The readable entries of the cluster-wide state."""
-        return cluster_state(self)
+        return cluster_state(self.document)
 
     # Volumes, by `SANDBOX/NAME`.
 
@@ -280,7 +306,12 @@ class Schedule(dict[str, Any]):
     @property
     def allowed_domains(self) -> dict[str, str]:
         """The role that may serve each exact domain below another role's wildcard."""
-        allowances = self.cluster.allowed_domains
+        try:
+            allowances = msgspec.convert(
+                self._table("state", "_cluster", "allowed_domains"), dict[str, DomainAllowance]
+            )
+        except msgspec.ValidationError:
+            return {}
         return {domain: allowance.role for domain, allowance in allowances.items() if allowance.role is not None}
 
 
@@ -296,21 +327,28 @@ class ScheduleResponse(Struct, frozen=True, dict=True):
         return Schedule(self.data)
 
 
-def role_part(schedule: ScheduleData, name: str) -> RolePart:
-    """Return a role's part. That of an unknown role is empty."""
-    return _read(found_at(schedule, "roles", name), RolePart)
-
-
-def role_parts(schedule: ScheduleData) -> dict[str, RolePart]:
-    return {name: role_part(schedule, name) for name in schedule.get("roles") or ()}
-
-
-def sandbox_of(schedule: ScheduleData, role: str) -> str:
-    return role_part(schedule, role).sandbox or role
-
-
-def network_part(schedule: ScheduleData) -> NetworkPart:
-    return _read(schedule.get("network"), NetworkPart)
+def _read_placements(role: str, host: str, sandbox: str | None, part: Mapping[str, Any]) -> Iterator[Placement]:
+    """Yield a role's entries on one node. Every round reads all of them, so this avoids `convert_leniently`."""
+    hidden = part.get("hidden")
+    for process, entry in sorted(part["daemons"].items()):
+        if not isinstance(entry, _MAPPING):
+            continue
+        count = entry.get("instances", 1)
+        version = entry.get("version")
+        image = entry.get("image")
+        variables = entry.get("variables")
+        yield Placement(
+            role,
+            host,
+            process,
+            daemon=str(entry.get("daemon") or process),
+            count=min(count, COUNT_MAX) if type(count) is int else 0,
+            sandbox=sandbox,
+            version=None if version is None else str(version),
+            image=None if image is None else str(image),
+            port=variables.get("port") if variables and isinstance(variables, _MAPPING) else None,
+            is_hidden=hidden is not None and hidden == entry.get("slot"),
+        )
 
 
 def _read(part: object, into: type[S]) -> S:

@@ -11,6 +11,7 @@ from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
 from manor.deployment.services import choose_instances
 from manor.deployment.session import Session
+from manor.model.responses import NodeInfo
 
 
 def check_logins(session: Session, changes: Sequence[Change], options: ChangeOptions) -> Iterator[Finding]:
@@ -35,7 +36,7 @@ def _try_logins(session: Session, change: Change, service: str, variables: Mappi
         return _doubt(change, service, "is not running, so manor cannot try the new ones")
     access = VolumeAccess(session.cluster, session.connection.agent, session.note)
     try:
-        nodes = session.connection.get("/v1/nodes?brief=1")
+        nodes = session.connection.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         node, instances = choose_instances(access.schedule(), state.name, service, nodes, None)
         trial = LoginTrial(sandbox=state.sandbox, instances=instances, variables=variables)
         refused = BackupNodes(access).call(node, Request(operation="try-logins", trial=trial)).refused

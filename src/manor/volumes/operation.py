@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 from manor.delivery.project_section import MountRecord
-from manor.volumes.pin import VolumePin, cluster_state
+from manor.volumes.pin import VolumePin
 
 WORKERS_DIRECTORY: Final = Path("/run/manor-transfer")  # has their orders and sockets
 OperationId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]
@@ -108,10 +108,6 @@ class OperationView(_Record, frozen=True, kw_only=True):
 
     operation: Operation | None = None
     pins: dict[str, VolumePin] = {}
-
-
-def read_operations(schedule: object) -> dict[str, Operation]:
-    return msgspec.convert(cluster_state(schedule, "volume_operations"), dict[str, Operation])
 
 
 def view_operation(id: str, operations: Mapping[str, Operation], pins: Mapping[str, VolumePin]) -> OperationView:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Mapping
 from enum import StrEnum
-from typing import Any
 
 import msgspec
 
@@ -199,27 +196,3 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     @property
     def can_fail_over(self) -> bool:
         return self.replication is not None and self.is_movable and not self.replication.obstacle
-
-
-def read_pins(schedule: object) -> dict[str, VolumePin]:
-    """Return the pins in a schedule, by `SANDBOX/NAME`.
-
-    Raises msgspec.ValidationError for a custom scheduler's own data.
-    """
-    return msgspec.convert(cluster_state(schedule, "volumes"), dict[str, VolumePin])
-
-
-def cluster_state(schedule: object, table: str) -> object:
-    part = schedule
-    for name in ("state", "_cluster", table):
-        part = part.get(name) if isinstance(part, Mapping) else None
-    return part or {}
-
-
-def excluded_volumes(schedule: Mapping[str, Any]) -> set[str]:
-    """Return the volumes that roles list in `no-backup`, or did while they mounted them, as `SANDBOX/NAME`."""
-    roles = (schedule.get("roles") or {}).values()
-    excluded = {f"{role.get('sandbox')}/{name}" for role in roles for name in role.get("no_backup", ())}
-    with contextlib.suppress(msgspec.ValidationError):
-        excluded.update(key for key, pin in read_pins(schedule).items() if pin.no_backup)
-    return excluded

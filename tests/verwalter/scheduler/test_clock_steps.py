@@ -13,12 +13,13 @@ from manor.backup.model import STORED, BackupSnapshot
 from manor.model.reports import Reports
 from manor.model.role_state import Parent, merge_role
 from manor.model.schedule import ANCESTORS_MAX, Envelope, ancestors_of, true_parents
+from manor.model.schedule_parts import Schedule
 from manor.model.views.announcements import list_announcements
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.scheduler.clock_steps import on_present_clock
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.merge import record_start
-from manor.volumes.pin import Arrival, VolumeLock, VolumePin, read_pins
+from manor.volumes.pin import Arrival, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, begin_generation
 from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, changes, release, settle, simulate, site
@@ -148,7 +149,7 @@ def test_a_lease_moves_with_the_clock_and_a_generation_does_not():
     lock = VolumeLock(id="save", reason="a save", until_ts=NOW + MINUTE)
     known = envelope(cluster_data(VolumePin(host="n1", ts=NOW, created_ts=NOW, lock=lock)), NOW)
     (moved,) = on_present_clock([known], known, MONTH, NOW + MONTH, has_role_state=True)
-    pin = read_pins(moved.data)["site/data"]
+    pin = Schedule(moved.data).pins["site/data"]
     assert (pin.generation, pin.created_ts) == (NOW, NOW)
     assert (pin.began_at, pin.lock.until_ts) == (NOW + MONTH, NOW + MONTH + MINUTE)
     (custom,) = on_present_clock([known], known, MONTH, NOW + MONTH, has_role_state=False)
@@ -215,7 +216,7 @@ def test_stored_backups_go_on_and_the_last_one_is_the_newest(play, monkeypatch, 
         BackupSnapshot(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED)
         for name in sorted(made)
     ]
-    nodes = BackupNodes(SimpleNamespace(schedule=lambda: play.schedule))
+    nodes = BackupNodes(SimpleNamespace(schedule=lambda: Schedule(play.schedule)))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: SimpleNamespace(volumes={}, live_nodes={"n2"}))
     monkeypatch.setattr(BackupNodes, "call", lambda *_: SimpleNamespace(snapshots=files))
     assert {file.id: file.time for file in nodes.list_stored(None)} == made

@@ -7,7 +7,7 @@ import pytest
 from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import describe_pending, has_run_since, migration_warnings, release_of_data
 from manor.volume_operations.sources import replaced_at
-from manor.volumes.operation import Milestone, read_operations
+from manor.volumes.operation import Milestone
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy, disks, migrations, pin, play, volume_action
 from tests.verwalter.scheduler.test_volume_copies import lose
@@ -29,7 +29,7 @@ def run_operation(play, step, **fields):
     operation = {"reason": "a test", "steps": [{"volume": KEY, "generation": pin(play)["ts"], **step}], **fields}
     assert answer_to(play, role="_cluster", action="start_volume_operation", id=id, operation=operation)["ok"]
     after(play, 1)
-    assert read_operations(play.schedule)[id].swapped == [KEY]
+    assert Schedule(play.schedule).operations[id].swapped == [KEY]
 
 
 def restore(play, _disks=None, release="v1"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.volumes.pin import read_pins
+from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate
 
 NODES = ("n1", "n2", "n3")
@@ -42,14 +42,14 @@ class Cluster:
 
     def volumes(self, project=None):
         prefix = f"{project or self.project}/"
-        pins = read_pins(self.play.schedule)
+        pins = Schedule(self.play.schedule).pins
         return {key.removeprefix(prefix): pin.host for key, pin in pins.items() if key.startswith(prefix)}
 
     def hosts(self, name):
         return sorted(host for host, instance in running(self.play) if instance.startswith(f"{self.project}/{name}-"))
 
     def _report_volumes(self, document):
-        for key, pin in read_pins(self.play.schedule).items():
+        for key, pin in Schedule(self.play.schedule).pins.items():
             project, _, volume = key.partition("/")
             if pin.confirmed:
                 self.disks[pin.host].setdefault(project, set()).add(volume)

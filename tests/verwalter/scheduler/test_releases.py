@@ -5,7 +5,7 @@ import pytest
 from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import is_compose_project
 from manor.verwalter.scheduler.simulation import NewVersion
-from manor.volumes.operation import Phase, read_operations
+from manor.volumes.operation import Phase
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,
@@ -452,11 +452,11 @@ def test_a_failed_operation_is_forgotten_with_its_volume(play, disks):
     volume_action(play, "start_volume_operation", id="0" * 16, operation=move)
     answer_to(play, role="site", action="remove")
     after(play, 1)
-    assert read_operations(play.schedule)["0" * 16].phase == Phase.FAILED
+    assert Schedule(play.schedule).operations["0" * 16].phase == Phase.FAILED
     assert volume_action(play, "forget_volume")["ok"]
     disks["n2"].clear()
     after(play, 0.5)
-    assert read_operations(play.schedule) == {}
+    assert Schedule(play.schedule).operations == {}
 
 
 def test_a_dead_node_that_returns_does_not_take_a_restored_volume_back(play, disks):

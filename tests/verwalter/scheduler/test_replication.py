@@ -3,9 +3,9 @@
 import msgspec
 import pytest
 
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.scheduler.simulation import NewVersion
 from manor.volumes.damage import Damage
-from manor.volumes.pin import read_pins
 from manor.volumes.policy.unsaved import must_save
 from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate
@@ -33,7 +33,7 @@ class Agents:
 
     @property
     def pins(self):
-        return read_pins(self.play.schedule)
+        return Schedule(self.play.schedule).pins
 
     @property
     def pin(self):

@@ -5,7 +5,6 @@ import pytest
 from manor.delivery.project_section import MountRecord
 from manor.model.schedule_parts import Schedule
 from manor.volumes.path_volumes import deployed_mounts
-from manor.volumes.pin import read_pins
 from tests.verwalter.scheduler.simulated_cluster import after, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import deploy, disks, play  # noqa: F401 (fixtures)
 
@@ -51,5 +50,5 @@ def test_a_pin_records_what_its_path_is(play, disks):  # noqa: F811
     release["daemons"]["web"]["shipped_volumes"] = ["files"]
     assert deployed_mounts(Schedule(settle(play).outcome.data), "site") == [MountRecord(**record)]
     disks["n3"].add("files")
-    mounts = {key: pin.mount for key, pin in read_pins(after(play, 1).outcome.data).items()}
+    mounts = {key: pin.mount for key, pin in Schedule(after(play, 1).outcome.data).pins.items()}
     assert mounts == {"site/data": None, "site/files": MountRecord(**record)}

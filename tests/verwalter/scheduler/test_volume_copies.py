@@ -7,7 +7,8 @@ import pytest
 
 from manor.model.reports import Sandbox
 from manor.model.role_state import Parent, merge_cluster
-from manor.volumes.pin import Arrival, VolumePin, excluded_volumes
+from manor.model.schedule_parts import Schedule
+from manor.volumes.pin import Arrival, VolumePin
 from manor.volumes.policy.copies import stale_holders
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
@@ -39,10 +40,10 @@ def test_the_last_copy_is_neither_served_nor_backed_up_until_it_is_promoted(play
 
 
 def test_the_schedule_names_the_volumes_that_off_site_backups_leave_out(play, disks):
-    assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == set()
+    assert Schedule({"roles": {"site": role(after(play, 1))}}).excluded_volumes == set()
     deploy(play, "v2", DECLARATION | {"no-backup": ["data"]})
     settle(play)
-    assert excluded_volumes({"roles": {"site": role(after(play, 1))}}) == {"site/data"}
+    assert Schedule({"roles": {"site": role(after(play, 1))}}).excluded_volumes == {"site/data"}
 
 
 @pytest.mark.parametrize(("names", "excluded"), [(["data"], {"site/data"}), ([], set())])
@@ -52,9 +53,9 @@ def test_the_last_release_decides_whether_a_removed_projects_volume_is_backed_up
     deploy(play, "v3", DECLARATION | {"no-backup": names})
     settle(play)
     assert answer_to(play, role="site", action="remove")["ok"]
-    assert excluded_volumes(play.schedule) == excluded
+    assert Schedule(play.schedule).excluded_volumes == excluded
     for _ in play.rounds(3):
-        assert excluded_volumes(play.schedule) == excluded
+        assert Schedule(play.schedule).excluded_volumes == excluded
     assert not running(play)
 
 
@@ -63,7 +64,7 @@ def test_a_removed_services_volume_stays_excluded(play, disks):
     settle(play)
     deploy(play, "v3", {"daemons": {"web": {}}}, db=None)
     settle(play)
-    assert excluded_volumes(play.schedule) == {"site/data"}
+    assert Schedule(play.schedule).excluded_volumes == {"site/data"}
 
 
 def test_a_role_keeps_the_exclusion_of_another_in_its_sandbox():
@@ -78,7 +79,7 @@ roles:
     for name in ("site", "tools"):
         play.act(role=name, action="remove")
         after(play, 2)
-        assert excluded_volumes(play.schedule) == {"site/data"}
+        assert Schedule(play.schedule).excluded_volumes == {"site/data"}
 
 
 def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):

@@ -15,7 +15,7 @@ from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.ingress.outcomes import METRIC, OUTCOMES
 from manor.model.role_state import RoleState
 from manor.model.schedule import found_at
-from manor.volumes.pin import read_pins
+from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, simulate
 
 SAMPLE_MS = 2_000
@@ -95,7 +95,7 @@ class WatchedProject:
         for host, node in document["nodes"].items():
             if node.get("report"):
                 node["report"]["data_observations"] = responses
-                pins = read_pins(self.play.schedule or {})
+                pins = Schedule(self.play.schedule or {}).pins
                 here = [name for name in volumes if pins[f"shop/{name}"].host == host]
                 node["report"]["sandboxes"].get("shop", {})["volumes"] = here
 

@@ -20,7 +20,7 @@ from manor.deployment.node_features import require_feature
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ClusterView, long_running, role_state
+from manor.deployment.services import ClusterView, long_running
 from manor.deployment.state import read_state
 from manor.features import Feature
 from manor.model.rules.releases import declared_role
@@ -102,7 +102,7 @@ def _start(context: Context) -> None:
     daemons = [name for name in names if name not in jobs]
     services = long_running(view, project, daemons) if daemons or not names else []
     names = [service.service for service in services]
-    state = role_state(view.schedule, project)
+    state = view.schedule.state_of(project)
     slot = state.slots[state.slot] if state else None
     if slot is not None and slot.declaration:
         role = declared_role(slot.declaration, slot.daemons, slot.commands)

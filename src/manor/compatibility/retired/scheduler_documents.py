@@ -8,9 +8,10 @@ from typing import Any
 from msgspec import to_builtins
 
 from manor.compatibility.retired.report_documents import as_member
+from manor.compatibility.retired.schedule_readers import count_of, entries
 from manor.model.reports import Reports
 from manor.model.rules.role import RoleRound
-from manor.model.schedule import Envelope, count_of, entries
+from manor.model.schedule import Envelope
 from manor.verwalter.election.node import Node
 from manor.verwalter.metadata import Tree
 from manor.verwalter.scheduler.endpoints import seen

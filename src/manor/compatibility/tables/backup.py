@@ -15,7 +15,7 @@ CHANGES = Changes(
         "backup.model:Snapshot": "BackupSnapshot",
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
         "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
-        "backup.model:excluded_volumes": "volumes.pin:excluded_volumes",
+        "backup.model:excluded_volumes": "compatibility.retired.schedule_readers:excluded_volumes",
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
         "backup.restore:SWAP_WITHIN_S": "backup.pending_swap:SWAP_WITHIN_S",
         "backup.restore:is_being_replaced": "backup.pending_swap:is_being_replaced",

@@ -229,6 +229,5 @@ CHANGES = Changes(
             "schedule": "compatibility.retired.schedule_readers:as_optional_schedule"
         },
         "cli.projects.deploy:deploy": {"options": "compatibility.retired.deployment.forms:as_options"},
-        "cli.services.exec:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
 )

@@ -4,8 +4,6 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
-        "client.connection:act": "compatibility.retired.action_writers:act",
-        "client.snapshot:Snapshot": "ClusterSnapshot",
         "client.conditions.rollout:BLOCKING": "client.conditions.rollout_status:BLOCKING",
         "client.conditions.rollout:LEADER_WITHIN_S": "client.timeouts:LEADER_WITHIN_S",
         "client.conditions.rollout:PROBLEMS_MAX": "client.conditions.rollout_status:PROBLEMS_MAX",
@@ -13,12 +11,15 @@ CHANGES = Changes(
         "client.conditions.service_routing:wait_for_routing": "compatibility.retired.deployment.rollout:wait_for_routing",
         "client.conditions.target_ports:wait_for_targets": "compatibility.retired.deployment.rollout:wait_for_targets",
         "client.connection:CachedReads": "Connection",
+        "client.connection:act": "compatibility.retired.action_writers:act",
         "client.problems:fetch_usage": "client.health_snapshot:fetch_usage",
         "client.push:NEVER_S": "client.spread:ERROR_PERSISTS_S",
         "client.push:POLL_S": "client.spread:POLL_S",
         "client.push:REPORTS_POLL_S": "client.timeouts:FAST_POLL_S",
         "client.push:REPORTS_WITHIN_S": "client.timeouts:REPORT_ARRIVES_WITHIN_S",
         "client.push:THE_USUAL_WAY": "DEFAULT_TRANSPORT",
+        "client.snapshot:Snapshot": "ClusterSnapshot",
+        "client.snapshot:schedule_of": "compatibility.retired.schedule_readers:schedule_of",
         "client.wait:RETRY_EVERY_S": "EVERY_S",
         "client.wait:retrying": "retry",
     },

@@ -209,6 +209,8 @@ CHANGES = Changes(
         "deployment.routes:describe_ports": "compatibility.retired.deployment.rollout:describe_ports",
         "deployment.routes:site_urls": "compatibility.retired.deployment.rollout:site_urls",
         "deployment.runs.undeployed_service:deliver_service": "compatibility.retired.deployment.compose_deployment:deliver_service",
+        "deployment.services:role_state": "compatibility.retired.schedule_readers:role_state",
+        "deployment.services:schedule_of": "compatibility.retired.schedule_readers:schedule_of",
     },
     dataclasses=[
         "deployment.assemble.shared_secrets:SharedSecrets",
@@ -224,10 +226,11 @@ CHANGES = Changes(
         "deployment.assemble.build_images:build_roles": {
             "options": "compatibility.retired.deployment.forms:as_options"
         },
-        "deployment.plan.review:describe_manual_counts": {
+        "deployment.plan.review:check_manual_counts": {
             "schedule": "compatibility.retired.schedule_readers:as_schedule"
         },
         "deployment.release:BuiltRelease": {"node_build": "compatibility.retired.deployment.forms:as_node_build"},
+        "deployment.services:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "deployment.session:Session": {"connection": "compatibility.retired.deployment.session:as_connection"},
     },
     members={

@@ -226,6 +226,10 @@ CHANGES = Changes(
         },
         "verwalter.scheduler.endpoints:seen": {"node": "compatibility.retired.report_documents:as_member"},
         "verwalter.scheduler.explain:explanation": {"nodes": "compatibility.retired.report_documents:as_members"},
+        "verwalter.scheduler.explain:summary": {
+            "old": "compatibility.retired.schedule_readers:as_schedule",
+            "new": "compatibility.retired.schedule_readers:as_schedule",
+        },
         "verwalter.scheduler.generations:number_map": {"nodes": "compatibility.retired.report_documents:as_members"},
         "verwalter.scheduler.roles.node_actions:NodeActions.apply": {
             "action": "compatibility.retired.action_readers:cluster_action"

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 import msgspec
@@ -36,12 +36,20 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.missing_images import images_to_send
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, ClientError, Refused
+from manor.model.release import ReleaseBase
+from manor.model.responses import NodeInfo
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.registry_logins import auth_file_text, find_login
 
 NODES_ASKED: Final = 16
 SPREAD_WITHIN_S: Final = 1800.0
 REPLY_WITHIN_S: Final = 140.0
+
+
+class _Created(msgspec.Struct):
+    """The id of a new build or of an imported image. It is None while the import lasts."""
+
+    id: str | None
 
 
 def choose_node(agent: Client, project: str, architecture: str) -> str:
@@ -57,7 +65,8 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
         return None
 
     remedy = "an administrator runs `manor setup --node-builds`"
-    alive: list[str] = [name for name, node in agent.get("/v1/nodes?brief=1").items() if node.get("state") != "dead"]
+    nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    alive = [name for name, node in nodes.items() if node.state != "dead"]
     alive.sort(key=lambda node: hashlib.sha256(f"{project} {node}".encode()).digest())
     for start in range(0, len(alive), NODES_ASKED):
         group = alive[start : start + NODES_ASKED]
@@ -87,13 +96,13 @@ class NodeBuild:
         self._agent = agent
         self._compose = compose
         self._display = display
-        machine = agent.get(f"/v1/delivery/base/{compose.name}")["machine"]
+        machine = agent.get(f"/v1/delivery/base/{compose.name}", ReleaseBase).machine
         self._architecture = compose.restricted_to or ARCHITECTURES.get(machine, machine)
         self._node = choose_node(agent, compose.name, self._architecture)
         self._query = f"?node={quote(self._node)}"
         self._closed = threading.Event()
         path = f"/v1/builds/{compose.name}"
-        self._path = f"{path}/{agent.send('POST', path + self._query, {})['id']}"
+        self._path = f"{path}/{agent.send('POST', path + self._query, {}, _Created).id}"
 
     def keep_alive(self) -> None:
         while not self._closed.wait(protocol.LEASE_S / 6):
@@ -104,7 +113,7 @@ class NodeBuild:
         if not self._closed.is_set():
             self._closed.set()
             with contextlib.suppress(ClientError):  # the lease ends it
-                replace(self._agent, answer_within_s=5.0).send("POST", f"{self._path}/close{self._query}", {})
+                replace(self._agent, answer_within_s=5.0).send("POST", f"{self._path}/close{self._query}", {}, object)
 
     def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
         """Build the images, and return the role with the paths of their descriptions, which stand in for them."""
@@ -145,11 +154,11 @@ class NodeBuild:
         for name in chain.from_iterable(images_to_send(self._agent, release)):
             times: dict[bytes, int] = release.times_of(name) or {}
             path = f"{self._path}/import{self._query}"
-            while not (id := self._agent.send("POST", path, msgspec.msgpack.encode((name, times)))["id"]):
+            while not (id := self._agent.send("POST", path, msgspec.msgpack.encode((name, times)), _Created).id):
                 times = {}
             ids[name] = id
         self.close()
-        nodes = self._agent.get("/v1/nodes")
+        nodes = self._agent.get("/v1/nodes", dict[str, NodeInfo])
         others = [name for name, node in nodes.items() if name != self._node and _accepts(node, release.sandbox)]
         for name, id in ids.items():
             image = {"sandbox": release.sandbox, "name": name, "id": id}
@@ -237,6 +246,5 @@ class NodeBuild:
         return msgspec.msgpack.decode(response.body, type=protocol.Reply)
 
 
-def _accepts(node: dict[str, Any], sandbox: str) -> bool:
-    report = node["report"] or {}
-    return node.get("state") != "dead" and bool(report.get("default_sandbox") or sandbox in report.get("sandboxes", ()))
+def _accepts(node: NodeInfo, sandbox: str) -> bool:
+    return node.state != "dead" and node.report is not None and node.report.accepts_images(sandbox)

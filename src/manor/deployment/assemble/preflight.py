@@ -11,16 +11,17 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import ChangeOptions
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import manual_counts, schedule_of
+from manor.deployment.services import manual_counts
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
-from manor.model.release import ReleaseSpec
+from manor.model.release import ReleaseBase, ReleaseSpec
 from manor.model.responses import NodeOffer, Status
 from manor.model.rules.releases import declared_role
 
@@ -84,7 +85,7 @@ def _refusal(cause: str) -> DeployFailed:
 def require_right_to_deploy(connection: Connection, role: str) -> None:
     """Raise NotAuthorised unless the token may deploy the role. It requests a route that only deployers may read."""
     with contextlib.suppress(Refused):  # an older node lacks the route
-        connection.get(f"/v1/delivery/base/{role}")
+        connection.get(f"/v1/delivery/base/{role}", ReleaseBase)
 
 
 def find_obstacles(
@@ -100,7 +101,7 @@ def find_obstacles(
 
     try:
         nodes = connection.get("/v1/placement", dict[str, NodeOffer])
-        overrides = manual_counts(schedule_of(connection.get("/v1/schedule")), role)
+        overrides = manual_counts(fetch_schedule(connection), role)
     except Refused as error:
         if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
             raise

@@ -11,7 +11,6 @@ from manor.client.wait import Done
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
 from manor.model.rules.releases import declared_role
-from manor.volumes.pin import read_pins
 from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
 
 
@@ -34,7 +33,7 @@ def find_storage_problem(connection: Connection, role: str, declaration: Mapping
             return None
         key = f"{role}/{name}"
         earlier = [image for image in storage.unused_images if volume_of(image) == key]
-        if earlier and key not in read_pins(schedule):
+        if earlier and key not in schedule.pins:
             return name, describe_earlier_image(earlier[0])
         current_size = pool.images.get(rbd_images.get(key, ""), 0)
         size = declared[name].size or current_size or SIZE_DEFAULT

@@ -6,22 +6,20 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import role_routes, routes_of
-from manor.deployment.services import schedule_of
 from manor.features import Feature
 from manor.http.client import Client, Refused
 from manor.model.allowances import Allowances
-from manor.model.allowed_domains import read_allowed_domains
-from manor.model.ingress.routes import Route, grant, sandbox_problem, scheduled_routes
+from manor.model.ingress.routes import Route, grant, sandbox_problem
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
 from manor.model.network.service_map import NODE_PORTS
 from manor.model.release import ServiceRecord
 from manor.model.responses import NodeInfo, RoleInfo
-from manor.model.schedule_parts import network_part
 
 LONG_ROUTES_FORMAT: Final = 2
 COMPRESS_FORMAT: Final = 3
@@ -50,7 +48,7 @@ def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) 
     if not needed:
         return
     try:
-        services = network_part(schedule_of(agent.get("/v1/schedule"))).services
+        services = fetch_schedule(agent).network.services
     except Refused as error:
         if error.status != 404:  # a new cluster has no schedule yet
             raise
@@ -77,9 +75,9 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
     """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
     if not wanted:
         return {}
-    schedule = schedule_of(agent.get("/v1/schedule"))
-    held = [route for route in scheduled_routes(schedule) if route.role not in names]
-    problems = grant([*held, *wanted], held, read_allowed_domains(schedule))[1]
+    schedule = fetch_schedule(agent)
+    held = [route for route in schedule.routes if route.role not in names]
+    problems = grant([*held, *wanted], held, schedule.allowed_domains)[1]
     default = fetch_default_sandbox(agent)
     allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
     for route in wanted:

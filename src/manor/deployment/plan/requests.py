@@ -11,13 +11,14 @@ from dataclasses import dataclass, field, replace
 from msgspec import structs
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.release_diff import differs
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import has_routes
-from manor.deployment.services import ClusterView, schedule_of
+from manor.deployment.services import ClusterView
 from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
 from manor.http.client import Client
 from manor.model.documents import convert_leniently
@@ -49,7 +50,7 @@ def deployment_of(
     if release.has_new_needs or _has_other_images(reads, release, role) or differs(reads.agent, release, role):
         wanted = Wanted(release=release.spec, orphans=tuple(orphans), hazards=release.hazards)
     else:
-        wanted = Wanted(migrations=pending_jobs(schedule_of(reads.get("/v1/schedule")), release.name))
+        wanted = Wanted(migrations=pending_jobs(fetch_schedule(reads), release.name))
         if not (dry_run and release.spec.project):
             return Change(ProjectState(name=release.name), wanted, role, release)
         wanted = structs.replace(wanted, same_release=release.spec)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.client.connection import Connection
+from manor.client.snapshot import fetch_schedule
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
 from manor.deployment.findings import Finding, Review, Severity
@@ -14,7 +15,7 @@ from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Plan
 from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
-from manor.deployment.services import manual_counts, schedule_of
+from manor.deployment.services import manual_counts
 from manor.deployment.session import Session
 from manor.http.client import Client
 from manor.model.schedule_parts import Schedule
@@ -76,7 +77,7 @@ def check_overrides(connection: Connection, releases: Sequence[BuiltRelease]) ->
     roles = fetch_roles(connection)
     for release in releases:
         if release.name in roles:
-            schedule = schedule_of(connection.get("/v1/schedule"))
+            schedule = fetch_schedule(connection)
             yield from check_manual_counts(
                 schedule, release.name, set(release.spec.daemons), set(release.spec.commands)
             )

@@ -225,11 +225,6 @@ def _with_compress(route: Route) -> Route:
     return msgspec.structs.replace(route, options=options)
 
 
-def served_domains(data: Mapping[str, Any]) -> dict[str, str]:
-    """Return the role that serves each domain."""
-    return {route.domain: route.role for route in scheduled_routes(data) if route.domain}
-
-
 def grant(
     wanted: Iterable[Route], held: Iterable[Route], allowed: Mapping[str, str] = {}
 ) -> tuple[list[Route], dict[Route, str]]:

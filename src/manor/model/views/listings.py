@@ -55,25 +55,23 @@ def describe_nodes(
 def list_instances(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> list[InstanceInfo]:
     """List every scheduled instance with the state that its node reports."""
     instances = []
-    prefixes = {role: f"{schedule.sandbox_of(role)}/" for role in schedule.hosts if schedule.is_supervised(role)}
     for placement in schedule.placements:
-        prefix = prefixes.get(placement.role, "")
         node = nodes.get(placement.host)
         # Load balancers go on using an unmanaged node, so its last report stands. That of a silent node does not.
         report = node.report if node is not None and node.state in ("alive", "unmanaged") else None
         for number in range(placement.count):
             instance = InstanceInfo(
-                name=f"{prefix}{placement.process}.{number}",
+                name=placement.instance_name(number),
                 role=placement.role,
                 daemon=placement.daemon,
                 process=placement.process,
-                version=placement.version,
+                version=placement.version or schedule.version_of(placement.role) or "",
                 node=placement.host,
                 state="unknown",
             )
             if report is None:
                 instances.append(instance)
-            elif not prefix or report.instances is None:  # nothing supervises it
+            elif placement.sandbox is None or report.instances is None:  # nothing supervises it
                 instances.append(replace(instance, state="ready"))
             elif (reported := report.instances.get(instance.name)) is None:
                 instances.append(replace(instance, state="pending"))

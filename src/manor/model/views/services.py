@@ -12,7 +12,7 @@ import msgspec
 from manor.config.errors import NotFound
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo, RoleInfo
 from manor.model.role_state import Override, RoleState
-from manor.model.schedule import ENTRY_SUFFIX, found_at
+from manor.model.schedule import ENTRY_SUFFIX
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles, list_instances
 from manor.model.views.runs import RunInfo, list_runs
@@ -48,14 +48,6 @@ class ServiceStatus(msgspec.Struct, kw_only=True):
     def is_up(self) -> bool:
         """Whether an instance serves at this moment, if only between two crashes."""
         return self.ready > 0 or any(instance.between_crashes for instance in self.instances)
-
-
-def role_state(schedule: object, project: str) -> RoleState | None:
-    """Return the built-in scheduler's state of a project; None with a custom scheduler."""
-    try:
-        return msgspec.convert(found_at(schedule, "state", project), RoleState)
-    except msgspec.ValidationError:
-        return None
 
 
 def manual_counts(schedule: Schedule, project: str) -> dict[str, Override]:

@@ -49,9 +49,7 @@ class VolumeDeletion:
             raise HttpProblem(403, "deleting a volume needs a token with `--delete-volumes`")
         check_permission(token, "d")
         sandbox, _ = _volume(request)
-        schedule = self._schedule()
-        owners = [role for role in schedule.roles if schedule.sandbox_of(role) == sandbox]
-        for owner in owners or [sandbox]:
+        for owner in self._schedule().roles_in(sandbox) or [sandbox]:
             check_scope(token, owner)
 
     async def delete(self, request: Request) -> Ok:

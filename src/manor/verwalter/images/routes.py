@@ -32,6 +32,7 @@ from manor.http.routes import Route
 from manor.model.reports import NodeReport, Reports, Sandbox
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import is_limited, role_in_path
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.leader_election import needed_votes
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.builds import BuildApi
@@ -118,9 +119,7 @@ class DeliveryApi:
         token, transport = request.identity, self._node.transport
         if token is None or not token.is_limited:
             return
-        schedule = transport.stable or transport.last_known
-        roles = (schedule.data.get("roles") or {}) if schedule is not None else {}
-        owners = [name for name, role in roles.items() if role.get("sandbox", name) == sandbox] or [sandbox]
+        owners = decode_schedule(transport.stable or transport.last_known).roles_in(sandbox) or [sandbox]
         if not any(map(token.covers, owners)):
             text = f"`{token.name}` may not deliver images to the sandbox `{sandbox}`"
             raise HttpProblem(403, f"{text}; this needs a token with `--project {owners[0]}`")

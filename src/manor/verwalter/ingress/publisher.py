@@ -66,7 +66,7 @@ def version_label(schedule: Schedule, role: str, service: lithos.Service) -> str
         for entry in backend.entries
     }
     label = ",".join(sorted(filter(None, versions)))
-    return label or schedule.info_of(role).version or ""
+    return label or schedule.version_of(role) or ""
 
 
 def _is_in_slot(entry: str, name: str, slot: Slot) -> bool:

@@ -29,8 +29,10 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.model.schedule import BackupJob, Envelope, found_at
+from manor.model.schedule import BackupJob, Envelope
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_store import BackupStore
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.logs import DeploymentLogs
 from manor.verwalter.render.manual_runs import wait_for_result
@@ -293,9 +295,8 @@ class Deployer:
 
         Such a schedule is outdated, and the next one gives this node its databases back. They keep running.
         """
-        cluster = found_at(self._wanted.data if self._wanted is not None else None, "state", "_cluster")
-        absent = (found_at(cluster, key) for key in ("died", "returning"))
-        return any(isinstance(hosts, dict | list) and self._options.identity.hostname in hosts for hosts in absent)
+        cluster = decode_schedule(self._wanted).cluster
+        return self._options.identity.hostname in (*cluster.died, *cluster.returning)
 
     def _retry_at(self, role: Deployed) -> int:
         settings = self._options.settings.render
@@ -517,11 +518,7 @@ class Deployer:
                 self._record_job(id, JobRun(started=_now_ms(), deadline=deadline_ms, is_manual=True))
                 self._manual_runs[id] = asyncio.create_task(self._follow_manual_run(id))
                 continue
-            of_sandbox = [
-                role
-                for role, part in (envelope.data.get("roles") or {}).items()
-                if isinstance(part, Mapping) and part.get("sandbox", role) == sandbox
-            ]
+            of_sandbox = decode_schedule(envelope).roles_in(sandbox)
             if "backup" not in job and any(
                 role in unrendered or role not in self.deployed or not self.deployed[role].ok for role in of_sandbox
             ):
@@ -565,7 +562,7 @@ class Deployer:
         if self._wanted is None or self._options.dry_run:
             return
         for name in running:
-            if f"stop {name}" not in self._busy and _is_removed(self._wanted.data, name.partition("/")[0]):
+            if f"stop {name}" not in self._busy and _is_removed(decode_schedule(self._wanted), name.partition("/")[0]):
                 self._busy[f"stop {name}"] = asyncio.create_task(self._stop_command(name))
 
     async def _stop_command(self, name: str) -> None:
@@ -698,10 +695,10 @@ def _has_same_daemons(before: Deployed, work: RoleWork) -> bool:
     return is_complete and "daemons" in work.variables and before.variables.get("daemons") == work.variables["daemons"]
 
 
-def _is_removed(data: Mapping[str, Any], sandbox: str) -> bool:
+def _is_removed(schedule: Schedule, sandbox: str) -> bool:
     """Return whether the sandbox has roles, and all of them were removed."""
-    roles = [role for role, part in (data.get("roles") or {}).items() if found_at(part, "sandbox") == sandbox]
-    return bool(roles) and all(isinstance(found_at(data, "state", role, "removed"), list) for role in roles)
+    roles = [role for role, part in schedule.roles.items() if part.sandbox == sandbox]
+    return bool(roles) and all(schedule.partial_state_of(role).removed is not None for role in roles)
 
 
 def _files_below(directory: Path) -> list[Path]:

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from manor.kernel.clock import STEP_MIN_MS
 from manor.model.network.service_map import Backend, MovedPort, Pause, ServiceMap
-from manor.model.role_state import ClusterState, Cron, Rebalancing, RoleState, Scaling, cluster_state
+from manor.model.role_state import ClusterState, Cron, Rebalancing, RoleState, Scaling
 from manor.model.schedule import Envelope, found_at
+from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Verdict
 from manor.volumes.pin import OffSiteBackup, RestorePoint, VolumePin
 
@@ -84,7 +85,7 @@ def _moved_schedule(envelope: Envelope, by_ms: int, *, has_role_state: bool) -> 
         data["state"] = {
             name: _moved_document(state, RoleState, by_ms) for name, state in states.items() if name != _CLUSTER
         }
-        data["state"][_CLUSTER] = msgspec.to_builtins(_moved_cluster(cluster_state(envelope.data), by_ms))
+        data["state"][_CLUSTER] = msgspec.to_builtins(_moved_cluster(Schedule(envelope.data).cluster, by_ms))
     return replace(envelope, timestamp=envelope.timestamp + by_ms, data=data)
 
 

@@ -9,7 +9,8 @@ from functools import cache
 from typing import Any
 
 from manor.model.round_input import InputNode, RoundInput
-from manor.model.schedule import count_of, entries, found_at
+from manor.model.schedule import found_at
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.scheduler.services import service_map
 
 Instances = dict[str, dict[str, list[dict[str, Any]]]]  # role -> daemon -> elements
@@ -55,16 +56,15 @@ def instances_of(data: Mapping[str, Any], round_input: RoundInput) -> Instances:
     }
     parents = round_input.parents
     before = cache(lambda: _ready_endpoints(parents[0]) if parents and isinstance(parents[0], Mapping) else frozenset())
-    sandboxes = {role: (part or {}).get("sandbox", role) for role, part in data.get("roles", {}).items()}
     endpoints: dict[tuple[str, str], dict[tuple[str, int, str], dict[str, Any]]] = defaultdict(dict)
-    for role, host, name, entry in entries(data):
-        hidden = data["nodes"][host]["roles"][role].get("hidden")
-        if hidden is not None and hidden == entry.get("slot"):
-            continue  # the side of a blue-green update that does not serve
+    for placement in Schedule(data).placements:
+        if placement.is_hidden:
+            continue
+        role, host, daemon = placement.role, placement.host, placement.daemon
         node = nodes.get(host) or InputNode()
-        daemon, port = str(entry.get("daemon") or name), _port(entry)
-        for number in range(count_of(entry)):
-            address, is_ready = seen(node, sandboxes.get(role, role), f"{name}.{number}")
+        port = _parse_port(placement.port)
+        for number in range(placement.count):
+            address, is_ready = seen(node, placement.sandbox, f"{placement.process}.{number}")
             endpoint = endpoints[role, daemon].setdefault(
                 (host, port or 0, address or ""),
                 {"node": host, "address": address or node.address, "port": port, "ready": False, "count": 0},
@@ -82,9 +82,7 @@ def instances_of(data: Mapping[str, Any], round_input: RoundInput) -> Instances:
     return found
 
 
-def _port(entry: Mapping[str, Any]) -> int | None:
-    variables = entry.get("variables")
-    port = variables.get("port") if variables and isinstance(variables, Mapping) else None
+def _parse_port(port: object) -> int | None:
     if port is None:
         return None
     return int(port) if isinstance(port, int | str) and re.fullmatch("[0-9]{1,5}", str(port)) else None

@@ -6,6 +6,7 @@ them with the node reports.
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -13,7 +14,8 @@ import msgspec
 
 from manor.model.reports import Sandbox
 from manor.model.round_input import InputNode, RoundInput, salvage
-from manor.model.schedule import canonical, count_of, differences, entries, parse_result, summary
+from manor.model.schedule import canonical, differences, parse_result
+from manor.model.schedule_parts import Placement, Schedule
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed
 from manor.verwalter.scheduler.history import Round
@@ -23,7 +25,31 @@ def difference(old: Mapping[str, Any], new: Mapping[str, Any], *, state: bool = 
     """Return the diff of two schedules, as a summary and as a list of changes."""
     found = differences(old, new, state=state)
     changes = [{"path": change.path, "op": change.op, "old": change.old, "new": change.new} for change in found]
-    return {"summary": summary(old, new), "changes": changes}
+    return {"summary": summary(Schedule(old), Schedule(new)), "changes": changes}
+
+
+def summary(old: Schedule, new: Schedule) -> list[str]:
+    """Return a readable line for each changed version and instance count."""
+    lines = [
+        f"{role}: version {old.version_of(role)} -> {new.version_of(role)}"
+        for role in sorted({*old.roles, *new.roles})
+        if old.version_of(role) != new.version_of(role)
+    ]
+    before, after = _count_instances(old), _count_instances(new)
+    for key in sorted(before.keys() | after.keys()):
+        role, host, daemon, version = key
+        if before[key] != after[key]:
+            lines.append(f"{role}: {daemon} of {version} on {host}: {before[key]} -> {after[key]}")
+    return lines
+
+
+def _count_instances(schedule: Schedule) -> Counter[tuple[str, str, str, str]]:
+    """Count the instances by role, node, daemon and version."""
+    counts = Counter[tuple[str, str, str, str]]()
+    for placement in schedule.placements:
+        version = placement.version or schedule.version_of(placement.role) or "no version"
+        counts[placement.role, placement.host, placement.daemon, version] += placement.count
+    return counts
 
 
 async def replay(round: Round, run: Callable[[msgspec.Raw], Awaitable[Result]]) -> dict[str, Any]:
@@ -49,26 +75,17 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, InputNod
     reasons = result.reasons.get(role) or {}
     daemons: dict[str, Any] = reasons.get("daemons") or {}
     part = (data.get("roles") or {}).get(role) or {}
-    sandbox = part.get("sandbox", role)
     instances = []
-    counted: dict[str, dict[str, int]] = {}
-    for name, host, entry_name, entry in entries(data):
-        if name != role:
+    counted: dict[str, Counter[str]] = defaultdict(Counter)
+    for placement in Schedule(data).placements:
+        if placement.role != role:
             continue
-        daemon = str(entry.get("daemon") or entry_name)
-        of_versions = counted.setdefault(daemon, {})
-        of_versions[str(entry.get("version"))] = of_versions.get(str(entry.get("version")), 0) + count_of(entry)
-        why = (daemons.get(daemon) or {}).get("nodes", {}).get(f"{host}/{entry_name}", "placed by the scheduler")
-        for number in range(count_of(entry)):
-            full = f"{entry_name}.{number}" if sandbox is None else f"{sandbox}/{entry_name}.{number}"
-            instances.append(
-                {
-                    "name": full,
-                    "node": host,
-                    "why": why,
-                    **_reported(nodes.get(host) or InputNode(), full, entry, sandbox),
-                }
-            )
+        counted[placement.daemon][str(placement.version)] += placement.count
+        node_reasons = (daemons.get(placement.daemon) or {}).get("nodes", {})
+        why = node_reasons.get(f"{placement.host}/{placement.process}", "placed by the scheduler")
+        node = nodes.get(placement.host) or InputNode()
+        for name in map(placement.instance_name, range(placement.count)):
+            instances.append({"name": name, "node": placement.host, "why": why, **_reported(node, name, placement)})
     if daemons:
         shown = {
             daemon: {key: details[key] for key in ("wanted", "why", "versions", "per_node") if key in details}
@@ -76,7 +93,7 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, InputNod
         }
     else:
         shown = {
-            daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": versions}
+            daemon: {"wanted": sum(versions.values()), "why": "as the scheduler says", "versions": dict(versions)}
             for daemon, versions in counted.items()
         }
     update, waits_for = part.get("update"), part.get("waits_for")
@@ -95,7 +112,7 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, InputNod
     }
 
 
-def _reported(node: InputNode, name: str, entry: Mapping[str, Any], sandbox: str | None) -> dict[str, Any]:
+def _reported(node: InputNode, name: str, placement: Placement) -> dict[str, Any]:
     """Return an instance's status according to its node's lithos, or why it is unavailable."""
     report = node.report
     found = report.instances.get(name) if report and report.instances else None
@@ -104,7 +121,7 @@ def _reported(node: InputNode, name: str, entry: Mapping[str, Any], sandbox: str
     state, error = None, None
     if report is None:
         error = f"the node is {node.state} and has not reported"
-    elif sandbox is not None and report.instances is not None:
-        images = report.sandboxes.get(sandbox, Sandbox()).images
-        error = "not started yet" if entry.get("image") in images else f"the image {entry.get('image')} is not there"
+    elif placement.sandbox is not None and report.instances is not None:
+        images = report.sandboxes.get(placement.sandbox, Sandbox()).images
+        error = "not started yet" if placement.image in images else f"the image {placement.image} is not there"
     return {"state": state, "since": None, "restarts": 0, "error": error}

@@ -18,15 +18,15 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from manor.lithos import process_config as lithos
-from manor.model.allowed_domains import read_allowed_domains
 from manor.model.data_observation import DataRequest
-from manor.model.ingress.routes import Route, declared_routes, grant, scheduled_routes, split_routes
+from manor.model.ingress.routes import Route, declared_routes, grant, split_routes
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX, TUNNEL, allocate, routable_ipv4
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.network.service_map import InstanceIp
 from manor.model.reports import Instance
 from manor.model.round_input import InputNode, RoundInput
-from manor.model.schedule import count_of, entries, found_at
+from manor.model.schedule import found_at
+from manor.model.schedule_parts import Schedule
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.pauses import with_pause
@@ -164,10 +164,10 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
         successions=successions,
         data_requests=data_requests,
     )
-    held = (route for parent in round_input.parents for route in scheduled_routes(parent))
+    held = (route for parent in round_input.parents for route in Schedule(parent).routes)
     wanted = (route for name in services for route in declared[name].routes)
     active = (route for route in wanted if str(route) not in declared[route.service].standby_routes)
-    routes, refused = grant(active, held, read_allowed_domains(data))
+    routes, refused = grant(active, held, Schedule(data).allowed_domains)
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
     # An older node would drop all of them for an option that it does not know.
@@ -301,10 +301,9 @@ def _first_wins(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
 def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
     """Count the instances by service, node and entry, without the idle side of a blue-green update."""
     found: dict[str, dict[str, dict[str, int]]] = defaultdict(lambda: defaultdict(dict))
-    for role, host, name, entry in entries(data):
-        hidden = data["nodes"][host]["roles"][role].get("hidden")
-        if (count := count_of(entry)) > 0 and (hidden is None or hidden != entry.get("slot")):
-            found[f"{role}/{entry.get('daemon') or name}"][host][name] = count
+    for placement in Schedule(data).placements:
+        if placement.count > 0 and not placement.is_hidden:
+            found[f"{placement.role}/{placement.daemon}"][placement.host][placement.process] = placement.count
     return found
 
 

@@ -28,7 +28,8 @@ from manor.config.dialect import VERWALTER
 from manor.config.loader import load_file
 from manor.config.units import Duration, Range
 from manor.model.round_input import RoundInput, salvage
-from manor.model.schedule import Outcome, count_of, entries, hash_of, parse_result
+from manor.model.schedule import Outcome, hash_of, parse_result
+from manor.model.schedule_parts import Schedule
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Run, SchedulerFailed
@@ -313,12 +314,11 @@ class ClusterSimulation:
         """Start and stop instances on live nodes, and return the wanted count of each `ROLE/DAEMON`."""
         wanted: dict[str, int] = {}
         scheduled: dict[str, dict[str, str]] = {host: {} for host in self.machines}
-        for role, host, name, entry in entries(data):
-            key = f"{role}/{entry.get('daemon') or name}"
-            wanted[key] = wanted.get(key, 0) + count_of(entry)
-            sandbox = (data["roles"].get(role) or {}).get("sandbox", role)
-            for number in range(count_of(entry)):
-                scheduled[host][f"{sandbox}/{name}.{number}"] = str(entry.get("image"))
+        for placement in Schedule(data).placements:
+            key = f"{placement.role}/{placement.daemon}"
+            wanted[key] = wanted.get(key, 0) + placement.count
+            for number in range(placement.count):
+                scheduled[placement.host][placement.instance_name(number)] = str(placement.image)
         for host, machine in self.machines.items():
             if machine.off_since is not None:
                 continue
@@ -342,11 +342,10 @@ class ClusterSimulation:
     def _ready(self) -> dict[str, int]:
         """Count the ready instances of each `ROLE/DAEMON`."""
         counts: dict[str, int] = {}
-        for role, host, name, entry in entries(self.schedule or {}):
-            key = f"{role}/{entry.get('daemon') or name}"
-            sandbox = ((self.schedule or {})["roles"].get(role) or {}).get("sandbox", role)
-            names = [f"{sandbox}/{name}.{number}" for number in range(count_of(entry))]
-            instances = self.machines[host].instances
+        for placement in Schedule(self.schedule or {}).placements:
+            key = f"{placement.role}/{placement.daemon}"
+            names = [placement.instance_name(number) for number in range(placement.count)]
+            instances = self.machines[placement.host].instances
             counts[key] = counts.get(key, 0) + sum(
                 instance in instances and instances[instance].ready_at <= self.now for instance in names
             )
