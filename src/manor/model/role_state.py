@@ -198,7 +198,8 @@ class Failure(_Fixed, frozen=True, kw_only=True):
 class LeftData(_Fixed, frozen=True, kw_only=True):
     """How a release left the project's data, and what later updates did to it. See `rules/rollback_safety.py`."""
 
-    schemas: dict[str, str] = {}  # these two are those of a `DataObservation`
+    # These two fields are copied from a `DataObservation`.
+    schemas: dict[str, str] = {}
     unobserved: str = ""
     doubt: str = ""  # why the release is not known to read the data, whatever the schemas are
     rewritten: str = ""  # which of its files was changed
@@ -207,13 +208,18 @@ class LeftData(_Fixed, frozen=True, kw_only=True):
 class DataCheck(_State, kw_only=True):
     """The observation of a project's data; see the scheduler's `data_checks.py`."""
 
-    update: str = ""  # the id of the last one that was followed
-    stage: Literal["begun", "migrated", "ended"] = "begun"  # of that update, when a request was last due
-    baseline: str = ""  # these three are those of a `DataRequest`
+    # The id of the last update that was followed, and its stage when a request was last due.
+    update: str = ""
+    stage: Literal["begun", "migrated", "ended"] = "begun"
+
+    # These three fields go into each `DataRequest`.
+    baseline: str = ""
     entries: dict[str, tuple[str, ...]] = {}
     job_volumes: tuple[str, ...] = ()
-    count: int = 0  # of the requests
-    pending: str = ""  # the id of the open one
+
+    # How many requests were made, and the id of the one that awaits its responses.
+    count: int = 0
+    pending: str = ""
     requested_ts: int = 0
     latest: DataObservation = DataObservation()
     observed_ts: int = 0
@@ -234,7 +240,9 @@ class Baseline(_State, kw_only=True):
     until_ts: int
     counts: dict[str, Counts] | None = None
     just_before: dict[str, Counts] = {}
-    down: list[str] = []  # as `ROLE/DAEMON`: those that had no ready instance
+
+    # The daemons that had no ready instance, as `ROLE/DAEMON`.
+    down: list[str] = []
     restarted: list[str] = []  # the daemons whose nodes reported restarts
 
 
@@ -287,7 +295,9 @@ def schedule_key(command: str) -> str:
 class Scaling(_Fixed, frozen=True, kw_only=True):
     count: int
     changed_ts: int = 0
-    left: float = 0.0  # tokens after the last step
+
+    # The tokens that the last scaling step left in the rate limit's bucket.
+    left: float = 0.0
     low_since: int | None = None
     low_max: int = 0
 
@@ -422,7 +432,9 @@ class RoleState(_State, kw_only=True):
     left_data: dict[str, LeftData] = {}  # by version
     data_check: DataCheck | None = None
     receipts: list[Receipt] = []  # oldest first
-    clock_shift_ms: int = 0  # a copy of the cluster's
+
+    # This is a copy of `ClusterState.clock_shift_ms`.
+    clock_shift_ms: int = 0
 
     @property
     def phase(self) -> Phase | None:
@@ -477,8 +489,12 @@ class Rebalancing(_State, kw_only=True):
 
     not_before_ts: int
     not_before: dict[str, int] = {}  # host name -> when it may get an instance, if that is later
-    unusable: list[str] = []  # the nodes that could get none in the last round
-    daemons: list[str] = []  # `ROLE/DAEMON` of those that are spread unevenly
+
+    # The nodes that could not take an instance in the last round.
+    unusable: list[str] = []
+
+    # The daemons that are spread unevenly, as `ROLE/DAEMON`.
+    daemons: list[str] = []
     move: Move | None = None
 
 

@@ -67,11 +67,15 @@ class RowLog(msgspec.Struct):
 class _Service(msgspec.Struct):
     row: RowLog
     old_count: int | None = None
-    old_processes: set[str] = set()  # an unchanged service keeps them, under the new version
+
+    # The entries of the old version. An unchanged service keeps them under the new one.
+    old_processes: set[str] = set()
     has_new: bool = False
     error: str | None = None  # why a new instance was last not ready
     error_since: float | None = None
-    was_down: bool = False  # it has had a new instance, and none that serves
+
+    # At some moment it had a new instance, but no instance that served.
+    was_down: bool = False
     down_since: float | None = None
 
 
@@ -83,7 +87,9 @@ class ServiceRows(msgspec.Struct):
     prefix: str = ""  # of the rows' names
     _services: dict[str, _Service] = {}
     _jobs: dict[str, RowLog] = {}
-    _earlier_runs: set[str] | None = None  # of jobs, which had ended before the rollout was followed
+
+    # The ids of the job runs that had ended before the rollout was followed.
+    _earlier_runs: set[str] | None = None
 
     @property
     def is_waiting(self) -> bool:

@@ -46,20 +46,28 @@ class RoleRound:
     values: Mapping[str, list[dict[str, Any]]]
     troubles: Mapping[str, str]
     changes: list[str] = field(default_factory=list)
-    wanted: dict[str, int] = field(default_factory=dict)  # of daemons whose instances are counted in the cluster
-    hosts: dict[str, dict[str, int]] = field(default_factory=dict)  # of daemons with so many on each node
-    why: dict[str, str] = field(default_factory=dict)  # daemon -> why so many
-    waits_for: str | None = None  # what the update is waiting for
+
+    # A daemon's instance count is in `wanted`, or by node in `hosts` if it is `per-node`. `why` explains the count.
+    wanted: dict[str, int] = field(default_factory=dict)
+    hosts: dict[str, dict[str, int]] = field(default_factory=dict)
+    why: dict[str, str] = field(default_factory=dict)
+
+    # What the role waits for, as prose for people. No decision may depend on its words.
+    waits_for: str | None = None
     next_runs: dict[str, int] = field(default_factory=dict)  # command -> its next due time
     from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
     partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
     complete: bool = False  # its update only waits for those of its partners
     pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
-    deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)  # -> the generation of that
+
+    # The generation at which each of these volumes was deleted.
+    deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)
     unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
     members: int = 1  # of the cluster
     up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
-    awaits_majority: bool = False  # before a job starts; not where a minority may lead
+
+    # Whether a majority must store a job before it starts. That is off where a minority may lead.
+    awaits_majority: bool = False
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
 
     # By daemon: where its new instances listen instead of the expected port, and why they get no more time to start.
