@@ -13,6 +13,7 @@ from manor.compose.service import Service, Target
 from manor.config.errors import ConfigError
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, RootDir, SecretFile
 from manor.model.allowances import Allowances
+from manor.model.release import ReleaseSpec
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.files import Copy
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fixture)
@@ -311,7 +312,9 @@ def test_an_invalid_owner_of_a_tmpfs_is_refused(tmp_path, option):
 
 @pytest.mark.parametrize(("existing", "is_refused"), [(["data"], True), ([], False)])
 def test_a_renamed_service_does_not_share_a_written_directory_with_its_former_self(existing, is_refused):
-    current, release = ({"daemons": {name: {"shipped_volumes": ["data"]}}} for name in ("db", "postgres"))
+    current, release = (
+        ReleaseSpec.read({"daemons": {name: {"shipped_volumes": ["data"]}}}) for name in ("db", "postgres")
+    )
     assert any(volume_conflicts(release, current, {"db": "daemons"}, existing)) == is_refused
 
 

@@ -19,6 +19,7 @@ from manor.deployment.plan import planner
 from manor.deployment.plan.requests import describe_restore
 from manor.deployment.plan.steps import Order, Wanted
 from manor.deployment.state import ProjectState
+from manor.model.release import ReleaseSpec
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name
 from manor.volumes.pin import VolumePin
@@ -264,8 +265,10 @@ def test_a_shipped_directory_is_handed_over_only_where_the_scheduler_binds_it(ho
 
     pins = {f"shop/{name}": VolumePin(host="node1", ts=1) for name in ("old", "new")}
     pins["shop/files"] = VolumePin(host=host, ts=1)
-    state = ProjectState(name="shop", version="v1", release=release("old"), volumes=frozenset({"files"}), pins=pins)
-    plan = planner.make_plan(state, Wanted(release=release("new")))
+    state = ProjectState(
+        name="shop", version="v1", release=ReleaseSpec.read(release("old")), volumes=frozenset({"files"}), pins=pins
+    )
+    plan = planner.make_plan(state, Wanted(release=ReleaseSpec.read(release("new"))))
     assert [step.order for step in plan.services] == [order, order]
 
 
@@ -318,16 +321,18 @@ def test_each_step_names_its_conditions_also_if_it_seems_done():
 
 
 def test_a_release_that_the_node_does_not_show_is_not_called_safe():
-    state = ProjectState(name="shop", version="v2", release={"daemons": {}}, volumes=frozenset({"data"}))
-    (hazard,) = planner.make_plan(state, Wanted(release={}, rollback_to="v1")).hazards
+    state = ProjectState(
+        name="shop", version="v2", release=ReleaseSpec.read({"daemons": {}}), volumes=frozenset({"data"})
+    )
+    (hazard,) = planner.make_plan(state, Wanted(release=ReleaseSpec.read({}), rollback_to="v1")).hazards
     assert "release v1, so its volumes are unchecked" in hazard.message
 
 
 @pytest.mark.parametrize(("target", "migrates"), [("v1", False), ("v3", True), ("v9", False), (None, True)])
 def test_a_rollback_migrates_only_to_a_newer_release_that_has_not_served(target, migrates):
     release = {"commands": {"migrate": {"image": "i"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
-    state = ProjectState(name="shop", version="v2", release=release, history=("v9",))
-    plan = planner.make_plan(state, Wanted(release=release, rollback_to=target))
+    state = ProjectState(name="shop", version="v2", release=ReleaseSpec.read(release), history=("v9",))
+    plan = planner.make_plan(state, Wanted(release=ReleaseSpec.read(release), rollback_to=target))
     assert ("would run migrate" in plan.describe()) == migrates
 
 
@@ -338,11 +343,11 @@ def test_a_new_job_whose_volumes_are_on_two_nodes_is_refused(job):
 
     def plan(**deployed):
         state = ProjectState(name="shop", sandbox="shop", volumes=frozenset("ab"), pins=pins, **deployed)
-        return planner.make_plan(state, Wanted(release=release))
+        return planner.make_plan(state, Wanted(release=ReleaseSpec.read(release)))
 
     with pytest.raises(planner.DeployFailed, match="manor volumes move shop/b node1"):
         plan()
-    assert not plan(version="v1", release=release).hazards
+    assert not plan(version="v1", release=ReleaseSpec.read(release)).hazards
 
 
 def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
@@ -350,7 +355,7 @@ def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
         pins = {"shop/a": VolumePin(host="node1", ts=1), "shop/b": VolumePin(host=host, ts=1)}
         state = ProjectState(name="shop", sandbox="shop", volumes=frozenset("ab"), pins=pins)
         release = {"daemons": {"app": {"image": "i", "named_volumes": ["a", "b"]}}}
-        return planner.make_plan(state, Wanted(release=release))
+        return planner.make_plan(state, Wanted(release=ReleaseSpec.read(release)))
 
     assert plan("node1").services
     with pytest.raises(planner.DeployFailed, match="first run `manor volumes move shop/b node1`"):
@@ -359,8 +364,12 @@ def test_a_service_whose_volumes_are_on_two_nodes_is_refused():
 
 @pytest.mark.parametrize(("left", "is_hazard"), [("old", True), ("new", False), ("db.network", False)])
 def test_a_service_that_returns_on_another_volume_is_a_hazard(left, is_hazard):
-    state = ProjectState(name="shop", version="v2", release={"daemons": {}}, volumes=frozenset({left}))
-    plan = planner.make_plan(state, Wanted(release={"daemons": {"db": {"image": "i", "named_volumes": ["new"]}}}))
+    state = ProjectState(
+        name="shop", version="v2", release=ReleaseSpec.read({"daemons": {}}), volumes=frozenset({left})
+    )
+    plan = planner.make_plan(
+        state, Wanted(release=ReleaseSpec.read({"daemons": {"db": {"image": "i", "named_volumes": ["new"]}}}))
+    )
     assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == [("db", "old")] * is_hazard
 
 
@@ -371,7 +380,7 @@ def test_two_servers_on_one_directory_are_a_hazard(second, hazards):
         return {"image": "i", "named_volumes": ["data"], "volume_mounts": mounts}
 
     release = {"daemons": {"db": server("/data/a"), "db2": server(second)}}
-    plan = planner.make_plan(ProjectState(name="shop"), Wanted(release=release))
+    plan = planner.make_plan(ProjectState(name="shop"), Wanted(release=ReleaseSpec.read(release)))
     assert [(hazard.service, hazard.volume) for hazard in plan.hazards] == hazards
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
@@ -43,9 +43,6 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     volumes: frozenset[str] = frozenset()  # those that exist
     pins: Mapping[str, VolumePin] = {}  # of the whole cluster
     nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
-
-    def __post_init__(self) -> None:
-        force_setattr(self, "release", ReleaseSpec.read(self.release))  # released callers pass a document
 
 
 def read_state(

@@ -4,8 +4,8 @@ responses.py    what the API returns
 actions.py      what clients request of the scheduler; `cluster_actions.py` for nodes and volumes
 schedule.py     the leader's decisions, as JSON; `schedule_parts.py` and `role_state.py` read it into structs
 reports.py      what a node tells the leader
-release.py      a release as commands build and read it
-versions.py     a release as the scheduler reads it; `declaration.py` is its `role:` section
+release.py      a release, for its writers and its readers; `declaration.py` is its `role:` section
+versions.py     the order of a role's versions, and which of them can run
 ingress/        routes, and what a node's ingress serves
 network/        the service map, and the state of a node's network
 rules/          the scheduler's rules that clients apply too: update order, handover, readiness

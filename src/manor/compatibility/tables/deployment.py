@@ -84,6 +84,7 @@ CHANGES = Changes(
         "deployment.assemble.external_volumes:record_external_volumes": "compatibility.retired.deployment.assembly:record_external_volumes",
         "deployment.assemble.formats:FORMAT_KEY": "compatibility.retired.deployment.assembly:FORMAT_KEY",
         "deployment.assemble.hostnames:HOSTNAME_KEY": "compatibility.retired.deployment.assembly:HOSTNAME_KEY",
+        "deployment.assemble.hostnames:HostnameRecord": "model.release:HostnameRecord",
         "deployment.assemble.hostnames:hostname_record": "compose.records:hostname_record",
         "deployment.assemble.hostnames:record_hostnames": "compatibility.retired.deployment.assembly:record_hostnames",
         "deployment.assemble.image_sources:image_source": "compose.records:image_source",
@@ -226,12 +227,21 @@ CHANGES = Changes(
         "deployment.assemble.build_images:build_roles": {
             "options": "compatibility.retired.deployment.forms:as_options"
         },
+        "deployment.assemble.external_volumes:fetch_external_volumes": {
+            "role": "compatibility.retired.deployment.forms:as_role_part"
+        },
+        "deployment.plan.requests:Change": {"role": "compatibility.retired.deployment.forms:as_role_info"},
         "deployment.plan.review:check_manual_counts": {
             "schedule": "compatibility.retired.schedule_readers:as_schedule"
+        },
+        "deployment.plan.steps:Wanted": {
+            "release": "model.release:ReleaseSpec.read",
+            "same_release": "model.release:ReleaseSpec.read",
         },
         "deployment.release:BuiltRelease": {"node_build": "compatibility.retired.deployment.forms:as_node_build"},
         "deployment.services:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "deployment.session:Session": {"connection": "compatibility.retired.deployment.session:as_connection"},
+        "deployment.state:ProjectState": {"release": "model.release:ReleaseSpec.read"},
     },
     members={
         "deployment.assemble.image_pins:ImagePins.record": "compatibility.retired.release_passes:record_pins",

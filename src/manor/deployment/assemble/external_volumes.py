@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from manor.deployment.queries import fetch_release
 from manor.http.client import Client
-from manor.model.documents import convert_leniently
 from manor.model.schedule_parts import RolePart
 
 
@@ -15,7 +12,5 @@ def fetch_external_volumes(agent: Client, name: str, role: RolePart) -> list[str
 
     Releases of older clients record none.
     """
-    if isinstance(role, Mapping):  # released callers pass a document
-        role = convert_leniently(role, RolePart)
     version = role.version or next(iter(role.versions), None)
     return fetch_release(agent, name, version).external_volumes

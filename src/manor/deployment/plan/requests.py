@@ -5,7 +5,7 @@ The planner is imported on demand, because imports are most of a deployment with
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from msgspec import structs
@@ -21,7 +21,6 @@ from manor.deployment.routes import has_routes
 from manor.deployment.services import ClusterView
 from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
 from manor.http.client import Client
-from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.migrations import pending_jobs
@@ -37,10 +36,6 @@ class Change:
     built: BuiltRelease | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # services that must be ready and serve afterwards, even if no step changes them
     kill: bool = False  # see `Goal`
-
-    def __post_init__(self) -> None:
-        if isinstance(self.role, Mapping):  # released callers pass a document
-            object.__setattr__(self, "role", convert_leniently(self.role, RoleInfo))
 
 
 def deployment_of(

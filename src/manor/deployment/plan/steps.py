@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from msgspec import Struct
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import BuiltRelease
@@ -34,10 +34,6 @@ class Wanted(Struct, frozen=True, kw_only=True):
     migrations: tuple[str, ...] = ()  # of the running release, to run again
     stopped_runs: tuple[str, ...] = ()  # jobs and one-off containers
     restored: tuple[str, ...] = ()  # volumes that get other content
-
-    def __post_init__(self) -> None:
-        for name in ("release", "same_release"):  # released callers pass documents
-            force_setattr(self, name, ReleaseSpec.read(getattr(self, name)))
 
 
 class Order(StrEnum):

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from manor.compose.compiler import explain_finding
 from manor.deployment.options import DeployOptions
+from manor.model.documents import convert_leniently
+from manor.model.responses import RoleInfo
+from manor.model.schedule_parts import RolePart
 
 
 def as_options(given: object) -> DeployOptions:
@@ -26,3 +30,11 @@ def explain_of(release: Any) -> Any:
 
 explain = property(explain_of)
 deliver_images = property(lambda release: release.node_build and release.node_build.deliver)
+
+
+def as_role_info(role: object) -> object:
+    return convert_leniently(role, RoleInfo) if isinstance(role, Mapping) else role
+
+
+def as_role_part(role: object) -> object:
+    return convert_leniently(role, RolePart) if isinstance(role, Mapping) else role

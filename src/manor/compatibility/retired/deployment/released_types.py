@@ -17,11 +17,12 @@ from typing import Any, Final
 
 from manor.compatibility.retired import release_readers
 from manor.compatibility.retired.deployment import forms
+from manor.compatibility.retired.deployment.forms import as_role_info
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import BuiltRelease
 from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseSpec
-from manor.model.responses import RoleInfo, Update
+from manor.model.responses import Update
 
 
 @dataclass
@@ -81,17 +82,13 @@ class Release:
         return self
 
 
-def _read_role(role: Any) -> Any:
-    return convert_leniently(role, RoleInfo) if isinstance(role, Mapping) else role
-
-
 _DECODERS: Final[dict[str, Callable[[Any], Any]]] = {  # by a parameter's annotation
     "ReleaseSpec": ReleaseSpec.read,
     "ReleaseSpec | None": ReleaseSpec.read,
-    "RoleInfo": _read_role,
-    "RoleInfo | None": _read_role,
+    "RoleInfo": as_role_info,
+    "RoleInfo | None": as_role_info,
     "Update | None": lambda update: convert_leniently(update, Update) if isinstance(update, Mapping) else update,
-    "Mapping[str, RoleInfo]": lambda roles: {name: _read_role(role) for name, role in roles.items()},
+    "Mapping[str, RoleInfo]": lambda roles: {name: as_role_info(role) for name, role in roles.items()},
 }
 
 
