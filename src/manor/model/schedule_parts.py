@@ -155,8 +155,8 @@ class Schedule(_Document):
     `Schedule()` stands for a cluster that has none yet, and is false.
     """
 
-    def __init__(self, document: Mapping[str, Any] = {}) -> None:
-        super().__init__(document)
+    def __init__(self, document: Mapping[str, Any] | None = None) -> None:
+        super().__init__(document or {})
         self._states: dict[str, RoleState | None] = {}
 
     @property

@@ -342,7 +342,7 @@ class ClusterSimulation:
     def _ready(self) -> dict[str, int]:
         """Count the ready instances of each `ROLE/DAEMON`."""
         counts: dict[str, int] = {}
-        for placement in Schedule(self.schedule or {}).placements:
+        for placement in Schedule(self.schedule).placements:
             key = f"{placement.role}/{placement.daemon}"
             names = [placement.instance_name(number) for number in range(placement.count)]
             instances = self.machines[placement.host].instances
