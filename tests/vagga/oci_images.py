@@ -1,5 +1,6 @@
 """Write small OCI image layouts for tests."""
 
+import gzip
 import hashlib
 import io
 import json
@@ -7,7 +8,7 @@ import shutil
 import tarfile
 from pathlib import Path
 
-from manor.vagga.image_store.oci_layout import MANIFEST, PLAIN
+from manor.vagga.image_store.oci_layout import GZIPPED, MANIFEST, PLAIN
 from manor.vagga.image_store.platforms import host_architecture
 
 
@@ -37,7 +38,7 @@ def busybox_layer():
     )
 
 
-def write_layout(place, layers, architecture=None, history=None, **config):
+def write_layout(place, layers, architecture=None, history=None, is_gzipped=False, **config):
     (place / "blobs/sha256").mkdir(parents=True, exist_ok=True)
 
     def blob(content, media_type):
@@ -46,12 +47,12 @@ def write_layout(place, layers, architecture=None, history=None, **config):
         (place / "blobs/sha256" / digest).write_bytes(content)
         return {"mediaType": media_type, "digest": f"sha256:{digest}", "size": len(content)}
 
-    blobs = [blob(content, PLAIN) for content in layers]
+    blobs = [blob(gzip.compress(tar, 1, mtime=0), GZIPPED) if is_gzipped else blob(tar, PLAIN) for tar in layers]
     document = {
         "os": "linux",
         "architecture": architecture or host_architecture(),
         "config": config,
-        "rootfs": {"type": "layers", "diff_ids": [one["digest"] for one in blobs]},
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(tar).hexdigest()}" for tar in layers]},
         **({"history": history} if history else {}),
     }
     described = blob(document, "application/vnd.oci.image.config.v1+json")

@@ -38,3 +38,10 @@ def test_a_builder_cannot_be_led_outside_by_a_symlink(tmp_path):
     (kept / "blobs").symlink_to(tmp_path)
     with pytest.raises(ManorError, match="blobs"):
         KeptLayout(kept, is_fresh=False)
+
+
+def test_a_failed_builds_placeholder_is_not_taken_for_a_layer(tmp_path):
+    KeptLayout(tmp_path, is_fresh=False).skip_layers({"a" * 64: tmp_path / "download"})
+    assert [blob.name for blob in (tmp_path / BLOBS).iterdir()] == ["a" * 64]
+    KeptLayout(tmp_path, is_fresh=False)
+    assert list((tmp_path / BLOBS).iterdir()) == []

@@ -1,5 +1,6 @@
 """A layer with code and dependencies is split, and still gives exactly its files."""
 
+import gzip
 import hashlib
 import io
 import os
@@ -16,6 +17,8 @@ from manor.vagga.image_store.oci_layout import Layout
 from manor.vagga.inputs import archives, layer_split
 from manor.vagga.steps.image import _split_layer
 from tests.vagga.dockerfiles.project import write_project
+from tests.vagga.oci_images import layer as tar_of
+from tests.vagga.oci_images import write_layout
 
 PACKAGES = "app/.venv/site-packages"
 
@@ -93,6 +96,16 @@ def test_a_layer_that_does_not_match_its_digest_gives_no_parts(tmp_path, damaged
         _split_layer(Layout([layer], []), 0)
 
 
+@pytest.mark.parametrize("length", [None, 1000], ids=["other content", "truncated"])
+def test_a_download_must_match_the_layer_that_it_replaces(tmp_path, length):
+    diff_id = hashlib.sha256(write_archive(tmp_path / "layer", 200).read_bytes()).hexdigest()
+    content = gzip.compress(write_archive(tmp_path / "layer", 300).read_bytes())[:length]
+    layer = tmp_path / hashlib.sha256(content).hexdigest()
+    layer.write_bytes(content)
+    with pytest.raises(PreparationError, match="does not match its digest"):
+        _split_layer(Layout([layer], [], diff_ids={layer: diff_id}), 0)
+
+
 @pytest.mark.parametrize("name", ["app/.wh..wh..opq", "app/code.py", f"{PACKAGES}/3/soft/through", "app/../x"])
 def test_a_layer_whose_order_matters_stays_whole(tmp_path, name):
     assert layer_split.split_layer(write_archive(tmp_path / "layer", 200, member(name))) is None
@@ -121,3 +134,26 @@ def test_a_change_of_the_code_keeps_the_layer_of_its_dependencies(project):
     assert layers("second")[0] == dependencies
     assert (layers("first")[1] / "app/one.txt").read_text() == "first"
     assert (dependencies / PACKAGES / "1").stat().st_uid == (layers("first")[1] / "app").stat().st_uid != 0
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_gzipped_base_is_not_exported_and_gives_the_same_image(project, tmp_path):
+    project.settings = "{}"  # a cache of its own
+    repeated = tar_of("again")
+    sparse = tar_of(("lastlog", bytes(16 << 20), 0o644, 0))
+    layers = [repeated, write_archive(tmp_path / "layer", 200).read_bytes(), sparse, repeated]
+    project.write("base/Dockerfile", "FROM oci:layout\nENV A=1\n")
+    project.write("app/Dockerfile", "FROM built\nENV B=2\n")
+    step = "!Dockerfile { context: app, built-contexts: { built: !Dockerfile { context: base } } }"
+    project.config(f"containers: {{ c: {{ layered: true, setup: [{step}] }} }}")
+
+    def build(is_gzipped):
+        write_layout(project.root / "layout", layers, is_gzipped=is_gzipped)
+        return project.out("_build", "--layered", "--force", "--builder=buildah", "c")
+
+    assert build(is_gzipped=False) == build(is_gzipped=True)
+    assert len(shared_layers(project.image("c"))) == 2
+    caches = project.root / ".vagga/.cache/buildah"
+    assert list(caches.glob("*/data/export/blobs/sha256/*")) == []
+    assert [path.stat().st_blocks < 100 for path in caches.glob("*/data/storage/overlay/*/diff/lastlog")] == [True] * 2

@@ -74,7 +74,7 @@ class Sweep:
     def images_with(self, is_unwanted: Callable[[Path], bool]) -> list[str]:
         """Return the images that have an unwanted layer. The function gets the directory of a layer's files."""
         try:
-            images, layers = self._read(_IMAGES), self._read(_LAYERS)
+            images, layers = _read(self._cache / _IMAGES), _read(self._cache / _LAYERS)
         except FileNotFoundError:  # nothing was built yet
             return []
         directories = {name: self._cache / "storage/overlay" / name / "diff" for name in layers}
@@ -83,8 +83,8 @@ class Sweep:
 
     def _mark(self, unused_images: Collection[str]) -> set[str]:
         """Return the ids of the images and layers that stay."""
-        images = self._read(_IMAGES)
-        layers = self._read(_LAYERS)
+        images = _read(self._cache / _IMAGES)
+        layers = _read(self._cache / _LAYERS)
         kept_images = images.keys() - unused_images
         kept_layers = {layer for image_id in kept_images for layer in _layers_of(images[image_id], layers)}
         self.layer_bytes = sum(layers[layer_id].get("diff-size", 0) for layer_id in kept_layers)
@@ -93,16 +93,26 @@ class Sweep:
                 self._new_lists[name] = {key: record for key, record in records.items() if key in kept}
         return kept_images | kept_layers
 
-    def _read(self, name: str) -> Records:
-        records = msgspec.json.decode((self._cache / name).read_bytes(), type=list[dict[str, Any]])
-        return {record["id"]: record for record in records}
-
     def _files_except(self, kept: set[str]) -> Iterator[Path]:
         for directory in (_SHORT_NAMES, *_NAMED_BY_ID):
             for path in (self._cache / directory).glob("*"):
                 owner = _ID.search(str(path.readlink()) if path.is_symlink() else path.name)
                 if owner and owner[0] not in kept:
                     yield path
+
+
+def stored_diff_ids(cache: Path) -> set[str]:
+    """Return the digests of the uncompressed archives of the layers in a swept cache."""
+    try:
+        layers = _read(cache / _LAYERS)
+    except FileNotFoundError:  # nothing was built yet
+        return set()
+    return {layer.get("diff-digest", "").removeprefix("sha256:") for layer in layers.values()}
+
+
+def _read(file: Path) -> Records:
+    records = msgspec.json.decode(file.read_bytes(), type=list[dict[str, Any]])
+    return {record["id"]: record for record in records}
 
 
 def _layers_of(image: dict[str, Any], layers: Records) -> set[str]:

@@ -20,9 +20,12 @@ PROBE_BYTES: Final = 1 << 16
 CAPABILITIES: Final = "security.capability"
 
 
-def restore_holes(new_layers: Iterable[Path], storage: Path) -> None:
-    """Search the storage only if a newly exported layer has a long run of zeros. Contents and times do not change."""
-    if sum(dig_holes(str(layer)) for layer in new_layers):
+def restore_holes(new_layers: Iterable[Path], storage: Path, *, has_new_base: bool = False) -> None:
+    """Dig holes in newly exported layers and in the storage. Contents and times do not change.
+
+    The storage is searched only if such a layer has a long run of zeros, or for a new base, which is not exported.
+    """
+    if sum(dig_holes(str(layer)) for layer in new_layers) or has_new_base:
         for _, _, names, directory in os.fwalk(storage):
             for name in names:
                 dig_holes(name, directory)

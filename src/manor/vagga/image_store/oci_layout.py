@@ -23,16 +23,23 @@ MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 INDEX: Final = "application/vnd.oci.image.index.v1+json"
 PLAIN: Final = "application/vnd.oci.image.layer.v1.tar"
 GZIPPED: Final = "application/vnd.oci.image.layer.v1.tar+gzip"
+_DIFF_ID: Final = "vagga.diff-id"  # the annotation of a layer from `substitute_layers`
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """An image on disk: its layer files (lowest first), its `NAME=VALUE` environment and its whole runtime config."""
+    """An image on disk: its layer files (lowest first), its `NAME=VALUE` environment and its whole runtime config.
+
+    Attributes:
+        diff_ids: for each layer from `substitute_layers`, the digest of the uncompressed archive that it replaces.
+    """
 
     layers: list[Path]
     environ: list[str]
     config: RuntimeConfig = field(default_factory=RuntimeConfig)
+    diff_ids: dict[Path, str] = field(default_factory=dict)
 
 
 def _is_oci_layout(place: Path) -> bool:
@@ -48,6 +55,8 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
         document = _read(place, manifest["config"])
         config = msgspec.convert(document.get("config") or {}, RuntimeConfig)
         layers = [_blob(place, layer) for layer in manifest["layers"] or ()]
+        annotations = (layer.get("annotations") or {} for layer in manifest["layers"] or ())
+        diff_ids = {file: found[_DIFF_ID] for file, found in zip(layers, annotations, strict=True) if _DIFF_ID in found}
     except (msgspec.MsgspecError, LookupError, TypeError, AttributeError) as error:
         raise PreparationError(f"the image's manifest or config is malformed ({error}); rebuild the image") from None
     system, found = document.get("os") or "linux", document.get("architecture") or wanted
@@ -55,7 +64,40 @@ def read_layout(place: Path, architecture: str | None = None) -> Layout:
         raise PreparationError(
             f"the image is for {system}/{found}, not linux/{wanted}; use one built for {wanted}, or set `architecture`"
         )
-    return Layout(layers, config.env or [], config)
+    return Layout(layers, config.env or [], config, diff_ids)
+
+
+def gzipped_layers(place: Path) -> dict[str, Path]:
+    """Return the gzipped layers of an image in the `dir:` format, by the digests of their uncompressed archives."""
+    manifest = _read_manifest(place, host_architecture())
+    diff_ids = (_read(place, manifest["config"]).get("rootfs") or {}).get("diff_ids") or ()
+    layers = {}
+    for diff_id, described in zip(diff_ids, manifest["layers"] or (), strict=False):
+        layer = _blob(place, described)
+        with open(layer, "rb") as file:
+            if file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC and diff_id != described["digest"]:
+                layers[_blob(place, {"digest": str(diff_id)}).name] = layer
+    return layers
+
+
+def substitute_layers(place: Path, gzipped: Mapping[str, Path]) -> None:
+    """Replace the uncompressed layers of an image in the `dir:` format with hard links to `gzipped_layers`."""
+    manifest = _read_manifest(place, host_architecture())
+    for described in manifest["layers"] or ():
+        plain = _blob(place, described)
+        substitute = gzipped.get(plain.name)
+        if substitute is None:
+            continue
+        described |= {
+            "mediaType": GZIPPED,
+            "digest": f"sha256:{substitute.name}",
+            "size": substitute.stat().st_size,
+            "annotations": {_DIFF_ID: plain.name},
+        }
+        if plain.exists():  # an image may repeat a layer
+            plain.unlink()
+            os.link(substitute, place / substitute.name)
+    (place / "manifest.json").write_bytes(msgspec.json.encode(manifest))
 
 
 def link_for_buildah(

@@ -10,6 +10,7 @@ import bz2
 import calendar
 import contextlib
 import gzip
+import hashlib
 import itertools
 import lzma
 import os
@@ -31,6 +32,7 @@ ATTRIBUTE: Final = "SCHILY.xattr."
 WHITEOUT: Final = ".wh."  # in OCI layers `.wh.NAME` hides NAME, and `.wh..wh..opq` a directory's lower content
 OPAQUE: Final = ".wh..wh..opq"
 ZIP_UNIX: Final = 3  # "version made by" in a zip entry
+_GZIP_ERRORS: Final = (gzip.BadGzipFile, EOFError, zlib.error)
 _ID_MAX: Final = 65_535
 _NOBODY: Final = 65_534
 Member = tuple[tarfile.TarInfo, IO[bytes] | None]
@@ -90,17 +92,26 @@ def is_tar(path: Path) -> bool:
             return False
 
 
-def list_members(archive: Path) -> list[tarfile.TarInfo] | None:
-    """None unless it is an intact, uncompressed tar file."""
+def list_members(archive: Path, *, is_gzipped: bool = False) -> list[tarfile.TarInfo] | None:
+    """Return the members of a tar file. None if it is damaged, or compressed in another way than stated."""
     try:
-        with tarfile.open(archive, "r:", tarinfo=_StrictHeader) as opened:
+        with tarfile.open(archive, "r:gz" if is_gzipped else "r:", tarinfo=_StrictHeader) as opened:
             return opened.getmembers()
-    except tarfile.TarError:
+    except (tarfile.TarError, *_GZIP_ERRORS):
+        return None
+
+
+def sha256_of_gunzipped(archive: Path) -> str | None:
+    """Return the digest of a gzip file's content, or None if it is damaged."""
+    try:
+        with gzip.open(archive) as content:
+            return hashlib.file_digest(content, "sha256").hexdigest()
+    except _GZIP_ERRORS:
         return None
 
 
 def _chosen_members(file: IO[bytes], members: Sequence[tarfile.TarInfo]) -> Iterator[Member]:
-    with tarfile.open(fileobj=file, mode="r:") as archive:
+    with tarfile.open(fileobj=file) as archive:
         for member in members:
             yield member, archive.extractfile(member) if member.isreg() else None
 

@@ -35,9 +35,12 @@ class LayerSplit:
     digest: str
 
 
-def split_layer(layer: Path) -> LayerSplit | None:
-    """Split a layer. Returns None if it is compressed, has few dependencies, or the order of its members may matter."""
-    members = list_members(layer) or []
+def split_layer(layer: Path, *, is_gzipped: bool = False) -> LayerSplit | None:
+    """Split a layer. Returns None if it has few dependencies, or the order of its members may matter.
+
+    A compressed layer stays whole too, unless `is_gzipped` asks for the split of its uncompressed archive.
+    """
+    members = list_members(layer, is_gzipped=is_gzipped) or []
     by_name = {member.name: member for member in members}
     candidates = [member for member in members if _DEPENDENCY.search(member.name)]
     if len(candidates) < DEPENDENCIES_MIN or len(by_name) < len(members) or any(map(_IRREGULAR.search, by_name)):
@@ -56,7 +59,7 @@ def split_layer(layer: Path) -> LayerSplit | None:
         _without_time(member) if name in late else member for name, member in by_name.items() if name in early
     ]
     rest = [member for name, member in by_name.items() if name in late]
-    return LayerSplit(dependencies, rest, _digest(layer, dependencies))
+    return LayerSplit(dependencies, rest, _digest(layer, dependencies, is_gzipped=is_gzipped))
 
 
 def _parents(names: Iterable[str]) -> set[str]:
@@ -75,9 +78,9 @@ def _without_time(directory: tarfile.TarInfo) -> tarfile.TarInfo:
     return directory
 
 
-def _digest(layer: Path, members: Iterable[tarfile.TarInfo]) -> str:
+def _digest(layer: Path, members: Iterable[tarfile.TarInfo], *, is_gzipped: bool) -> str:
     digest = hashlib.sha256()
-    with open(layer, "rb") as file, tarfile.open(fileobj=file, mode="r:") as archive:
+    with open(layer, "rb") as file, tarfile.open(fileobj=file, mode="r:gz" if is_gzipped else "r:") as archive:
         for member in members:
             attributes = sorted(pair for pair in member.pax_headers.items() if pair[0].startswith(ATTRIBUTE))
             access = member.mode, member.uid, member.gid, attributes
@@ -86,7 +89,8 @@ def _digest(layer: Path, members: Iterable[tarfile.TarInfo]) -> str:
             )
             if not member.isreg():
                 continue
-            if member.size <= CHUNK_BYTES and not member.issparse():  # `extractfile` costs more than hashing these
+            # For a small file, `extractfile` costs more than the hashing.
+            if member.size <= CHUNK_BYTES and not member.issparse() and not is_gzipped:
                 digest.update(os.pread(file.fileno(), member.size, member.offset_data))
                 continue
             content = archive.extractfile(member)

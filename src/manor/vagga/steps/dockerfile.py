@@ -25,11 +25,12 @@ import msgspec
 from manor.config.units import Pattern
 from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
 from manor.vagga.image_store.buildah_history import record_build
-from manor.vagga.image_store.buildah_storage import COMMITTED
+from manor.vagga.image_store.buildah_storage import COMMITTED, stored_diff_ids
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import (
     BLOBS,
+    gzipped_layers,
     has_triggers,
     link_as_layout,
     link_for_buildah,
@@ -399,12 +400,16 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             commands.append(["sh", "-ec", f'sed -i "s/{id_placeholder(stage)}/-$(cat /job/id)/" /job/Dockerfile'])
         commands += [[*build, "--tag=localhost/result", directory], ["sh", "-ec", EXPORT_SCRIPT]]
         result = guest.own_directory(job.parent) / "image"
+        base_layers = dict(layer for place in linked.glob("[0-9]*") for layer in gzipped_layers(place).items())
         with locked_cache(guest, self.file, is_fresh=guest.force) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
+            export.skip_layers(base_layers)
+            has_new_base = not stored_diff_ids(cache).issuperset(base_layers)
             steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation)
-            restore_holes(export.take_image(self.architecture, result, config), cache / "storage")
+            exported = export.take_image(self.architecture, result, config)
+            restore_holes(exported, cache / "storage", has_new_base=has_new_base)
             steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
             record_build(cache, f"{self.target} {self.architecture}", steps, owner)
         return result

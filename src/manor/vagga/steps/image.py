@@ -100,7 +100,8 @@ def split_import(directory: Path, architecture: str | None, *, for_lithos: bool 
     layout = read_layout(directory, architecture)
     count, parts = len(layout.layers), list[tuple[CacheInputs, Action]]()
     for start, end in itertools.pairwise([0, *range(1, count)[1 - PARTS_MAX :], count]):
-        inputs = {"format": IMPORT_FORMAT, "start": start, "layers": [one.name for one in layout.layers[start:end]]}
+        digests = [layout.diff_ids.get(layer, layer.name) for layer in layout.layers[start:end]]
+        inputs = {"format": IMPORT_FORMAT, "start": start, "layers": digests}
         if max(count - SPLIT_LAYERS_MAX, 0) <= start < end:
             parts.append((inputs, Divisible(partial(_split_layer, layout, start))))
         else:
@@ -118,7 +119,7 @@ def _split_layer(layout: Layout, index: int) -> Parts:
         tasks = [pool.submit(_verify_layer, layout, index)]
         if layer.stat().st_size >= EARLY_FLUSH_BYTES_MIN:
             tasks.append(pool.submit(sync_file_system, layer.parent))
-        split = split_layer(layer)
+        split = split_layer(layer, is_gzipped=layer in layout.diff_ids)
     for task in tasks:
         task.result()
     if split is None:
@@ -141,9 +142,13 @@ def unpack_layers(layout: Layout, indexes: range, guest: BuildRoot) -> None:
 
 def _verify_layer(layout: Layout, index: int) -> None:
     layer = layout.layers[index]
-    with open(layer, "rb") as file:
-        if sha256_of(file.fileno()) != layer.name:
-            raise _corrupt_layer(layout, index, "the cached copy does not match its digest")
+    if layer in layout.diff_ids:
+        is_intact = archives.sha256_of_gunzipped(layer) == layout.diff_ids[layer]
+    else:
+        with open(layer, "rb") as file:
+            is_intact = sha256_of(file.fileno()) == layer.name
+    if not is_intact:
+        raise _corrupt_layer(layout, index, "the cached copy does not match its digest")
 
 
 def _unpack_verified(layout: Layout, indexes: range, guest: BuildRoot) -> None:
