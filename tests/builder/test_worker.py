@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import random
 import shutil
 import socket
 import subprocess
@@ -23,7 +24,7 @@ from manor.deployment.assemble.build_context import BuildContext
 from manor.kernel import namespaces, netlink
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from tests.builder.harness import CONTAINERS, build, in_sandbox, worker
-from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 
 def test_the_context_is_what_dockerignore_leaves_with_its_secrets_apart(tmp_path):
@@ -141,6 +142,38 @@ def test_new_checkout_sends_nothing_and_gets_the_same_image(tmp_path):
         sent, failed, output = build(ask, second)
         assert sent == {"Dockerfile"} and failed.error
         assert "no space left" in output.lower() or "I/O error" in output, output  # from the step, or from buildah
+        assert "build disk of 0.2 GiB is full (raise `disk` in /etc/manor/builds.yaml" in failed.error
+
+
+@pytest.mark.slow
+@pytest.mark.system
+@pytest.mark.timeout(600)
+def test_a_base_of_a_third_of_the_disk_is_built_on_cached_and_replaced(tmp_path):
+    project = tmp_path / "project"
+
+    def write_base(seed):
+        """Its download is on the disk twice here, so it compresses twice as well as a real one."""
+        chance = random.Random(seed)
+        files = [(f"file{number}", chance.randbytes(150_000).ljust(1 << 20, b"x"), 0o644, 0) for number in range(72)]
+        shutil.rmtree(project / "base", ignore_errors=True)
+        write_layout(project / "base", [busybox_layer(), layer(*files)], is_gzipped=True)
+
+    def build_version(version):
+        steps = f"RUN cat /proc/sys/kernel/random/uuid > /installed\nRUN echo {version} > /version\n"
+        (project / "Dockerfile").write_text(f"FROM oci:base\n{steps}")
+        with worker(tmp_path) as ask:
+            _, reply, output = build(ask, project)
+            assert reply.images, (reply.error, output)
+            files = ask(protocol.Describe(reply.images[0], ["/installed", "/version"])).files
+        assert int(files["/version"]) == version
+        return files["/installed"], "building again without the cache" in output
+
+    write_base(seed=1)
+    installed, _ = build_version(1)
+    assert build_version(2) == (installed, False)
+    write_base(seed=2)
+    _, was_repeated = build_version(3)
+    assert was_repeated
 
 
 @pytest.mark.slow

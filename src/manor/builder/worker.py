@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import queue
 import shutil
@@ -12,13 +13,15 @@ import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 import pyrage
 
+from manor.builder.disk_watch import describe_limit, is_full, watch_disk
 from manor.builder.private_files import PrivateFiles
 from manor.config.errors import ManorError
 from manor.delivery import build_protocol as protocol
@@ -37,6 +40,11 @@ from manor.vagga.inputs.context_modes import normal_mode
 DISK: Final = Path("/disk")
 VAGGA: Final = str(Path(sys.executable).with_name("vagga"))
 LINES_MAX: Final = 1000  # in a reply
+
+_STORE: Final = DISK / "project/.vagga"
+_VAGGA_FILE: Final = _STORE / "generated.yaml"
+
+_StartVagga = Callable[[], subprocess.Popen[str]]
 
 
 class ProjectCopy:
@@ -149,36 +157,50 @@ class Worker:
         Path("/run/auth.json").write_bytes(credentials.logins)
         self._private.write(credentials.files)
         self._copy.set_modes()
-        (self._copy.root / ".vagga/generated.yaml").write_text(request.vagga_file)
-        settings = f"layers-max-size: {shutil.disk_usage(DISK).total // 4}"
+        _VAGGA_FILE.write_text(request.vagga_file)
+        # This leaves buildah the layers of any image that fits on the disk, so that the next build can reuse them.
+        settings = f"layers-max-size: {shutil.disk_usage(DISK).total * 3 // 5}"
         environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
         options = ["--builder=buildah", "--layered", *["--refresh"] * request.refresh]
-        kills = _oom_kills()
-        vagga = subprocess.Popen(
+        start_vagga = partial(
+            subprocess.Popen,
             [VAGGA, "--file", ".vagga/generated.yaml", "_build", *options, *request.containers], cwd=self._copy.root,
             env=environ | ({VARIABLE: credentials.secrets} if credentials.secrets else {}), stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, errors="replace",
         )  # fmt: skip
-        threading.Thread(target=self._follow, args=(vagga, kills), daemon=True).start()
+        threading.Thread(target=self._follow, args=(start_vagga,), daemon=True).start()
 
-    def _follow(self, vagga: subprocess.Popen[str], earlier_kills: list[str]) -> None:
-        assert vagga.stdout is not None and vagga.stderr is not None
-        for line in filter(None, map(str.strip, vagga.stderr)):
-            self._output.put(line[:2000])
-        names = vagga.stdout.read().split()
-        status = vagga.wait()
+    def _follow(self, start_vagga: _StartVagga) -> None:
+        try:
+            result = self._run(start_vagga, has_cache=(_STORE / ".cache").exists())
+        except OSError as error:
+            result = Reply(error=str(error))
         try:
             self._private.erase()
         except (ManorError, OSError) as error:
-            self._output.put(Reply(error=f"cannot erase the build's secrets ({error}); deploy again, which does"))
-            return
-        if status == 0:
-            self._output.put(Reply(images=names))
-        elif _oom_kills() == earlier_kills:
-            self._output.put(Reply(error="the build failed"))
-        else:
+            result = Reply(error=f"cannot erase the build's secrets ({error}); deploy again, which does")
+        self._output.put(result)
+
+    def _run(self, start_vagga: _StartVagga, *, has_cache: bool) -> Reply:
+        """Run vagga and relay its output. If the disk fills up, try again without what earlier builds have left."""
+        earlier_kills = _oom_kills()
+        with watch_disk(DISK) as was_full, start_vagga() as vagga:
+            assert vagga.stdout is not None and vagga.stderr is not None
+            for line in filter(None, map(str.strip, vagga.stderr)):
+                self._output.put(line[:2000])
+            names = vagga.stdout.read().split()
+        if vagga.returncode == 0:
+            return Reply(images=names)
+        if was_full.is_set() and vagga.returncode > 0:
+            _empty_store()
+            if not has_cache:
+                return Reply(error=f"the build failed, and {describe_limit(DISK)}")
+            self._output.put(f"vagga: warning: {describe_limit(DISK)}; building again without the cache")
+            return self._run(start_vagga, has_cache=False)
+        if _oom_kills() != earlier_kills:
             hint = f"a process was killed for lack of memory (add swap, or raise `memory-percent` in {protocol.CONFIG})"
-            self._output.put(Reply(error=f"the build failed, and {hint}"))
+            return Reply(error=f"the build failed, and {hint}")
+        return Reply(error="the build failed")
 
     def _progress(self) -> Reply:
         lines: list[str] = []
@@ -195,17 +217,19 @@ def _oom_kills() -> list[str]:
     return [line for line in Path("/proc/vmstat").read_text().splitlines() if line.startswith("oom_kill ")]
 
 
-def _prepare_disk() -> None:
-    """Create the build's directories, and free space on a crowded disk.
+def _empty_store() -> None:
+    """Delete all images and caches. They are moved aside first, so that no half-deleted one is ever reused."""
+    for path in set(_STORE.iterdir()) - {_VAGGA_FILE}:
+        remove_tree(path.rename(DISK / "tmp/deleted"))
 
-    Downloads and buildah's layers go first, because finished images stay valid without them.
-    """
+
+def _prepare_disk() -> None:
+    """Create the build's directories, and empty them until the disk is not full."""
     for name in ("tmp", "home", "project"):
-        usage = shutil.disk_usage(DISK)
-        if (DISK / name).exists() and (name == "tmp" or usage.free < usage.total // 4):
+        if (DISK / name).exists() and (name == "tmp" or is_full(DISK)):
             remove_tree(DISK / name)
         (DISK / name).mkdir(exist_ok=True)
-    (DISK / "project/.vagga").mkdir(exist_ok=True)
+    _STORE.mkdir(exist_ok=True)
 
 
 def main() -> None:
@@ -217,6 +241,9 @@ def main() -> None:
                 reply = worker.handle(msgspec.msgpack.decode(body, type=protocol.Message))
             except (ManorError, OSError, msgspec.MsgspecError, pyrage.DecryptError) as error:
                 reply = Reply(error=str(error))
+                if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+                    _empty_store()
+                    reply = Reply(error=f"{describe_limit(DISK)}; its cache is now deleted, so a second try may fit")
             protocol.send_reply(connection, reply)
 
 
