@@ -13,8 +13,9 @@ import msgspec
 import pytest
 
 from manor.builder.disk import try_lock
-from manor.builder.network import ruleset
+from manor.builder.network import NAME_SERVER, ruleset
 from manor.builder.private_files import PrivateFiles
+from manor.builder.sandbox import _resolver_options
 from manor.builder.worker import ProjectCopy
 from manor.compose.yaml_output import Tagged
 from manor.delivery import build_protocol as protocol
@@ -222,26 +223,40 @@ for name in b"mount umount2 add_key bpf io_uring_setup perf_event_open clone3".s
     ],
 )
 def test_rules_admit_public_and_allowed_addresses(allowed, reached):
-    """All addresses belong to a mock server in a network namespace without any link."""
     nodes, addresses = ["10.9.0.2", "203.0.113.2"], ["203.0.113.1", "10.9.0.1", "169.254.77.7"]
-    rules = ruleset(nodes, allowed).replace(
-        "oif lo accept", "tcp sport 8099 accept\nicmp type destination-unreachable accept"
-    )
+    assert reachable(ruleset(nodes, allowed), nodes + addresses, 8099) == reached
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("port", "reached"), [(53, {NAME_SERVER}), (8099, set())])
+def test_only_the_name_server_takes_dns_over_tcp_and_nothing_else(port, reached):
+    assert reachable(ruleset([], []), [NAME_SERVER, "10.9.0.1"], port) == reached
+
+
+def test_a_build_gets_the_nodes_resolver_options(tmp_path):
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.53\nsearch internal\noptions edns0 trust-ad")
+    assert _resolver_options(tmp_path / "resolv.conf") == ["options edns0 trust-ad\n"]
+    assert _resolver_options(tmp_path / "missing") == []
+
+
+def reachable(rules, addresses, port):
+    """All addresses belong to a mock server in a network namespace without any link."""
+    rules = rules.replace("oif lo accept", f"tcp sport {port} accept\nicmp type destination-unreachable accept")
 
     def probe():
         netlink.set_up("lo")
-        for address in (*nodes, *addresses):
+        for address in addresses:
             subprocess.run(["ip", "address", "add", f"{address}/32", "dev", "lo"], check=True)
         subprocess.run(["/usr/sbin/nft", "-f", "-"], input=rules.encode(), check=True)
         found = set()
-        with socket.create_server(("", 8099)):
-            for address in (*nodes, *addresses):
-                with contextlib.suppress(OSError), socket.create_connection((address, 8099), 5):
+        with socket.create_server(("", port)):
+            for address in addresses:
+                with contextlib.suppress(OSError), socket.create_connection((address, port), 5):
                     found.add(address)
         return found
 
     namespace = namespaces.new_network_namespace()
     try:
-        assert namespaces.in_network_namespace(namespace, probe) == reached
+        return namespaces.in_network_namespace(namespace, probe)
     finally:
         os.close(namespace)

@@ -35,6 +35,7 @@ def ruleset(cluster: Sequence[str], allowed: Sequence[str]) -> str:
     rules = [
         "oif lo accept",
         f"ip daddr {NAME_SERVER} udp dport 53 accept",
+        f"ip daddr {NAME_SERVER} tcp dport 53 accept",  # a truncated response is requested again over TCP
         f"ip daddr {NAME_SERVER} reject",
         "meta nfproto ipv6 reject",
         *(f"ip daddr {network} {verdict}" for networks, verdict in groups for network in networks),

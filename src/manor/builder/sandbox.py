@@ -53,6 +53,12 @@ def become_worker(root: Path, network: int, users: int) -> NoReturn:
     os.execve(sys.executable, [sys.executable, "-Im", "manor.builder.worker"], ENVIRON)
 
 
+def _resolver_options(file: Path) -> list[str]:
+    """Return the `options` lines of a resolv.conf, such as `edns0`. They suit the name server that a build reaches."""
+    lines = file.read_text(errors="replace").splitlines() if file.exists() else []
+    return [f"{line}\n" for line in lines if line.startswith("options")]
+
+
 def _populate(root: Path) -> None:
     """Fill the sandbox's root. Its own file systems come first, so that they cover no shared path."""
     for name, kind, flags, options in (
@@ -70,6 +76,8 @@ def _populate(root: Path) -> None:
             mounts.bind(source, target, read_only=True)
     for name, text in FILES.items():
         (root / "etc" / name).write_text(f"{text}\n")
+    with open(root / "etc/resolv.conf", "a") as resolver:
+        resolver.writelines(_resolver_options(Path("/etc/resolv.conf")))
     for name, numbers in DEVICES.items():
         make_device(root / "dev" / name, *numbers)
     (root / "dev/fd").symlink_to("/proc/self/fd")
