@@ -1,5 +1,7 @@
 """Rewriting and refusing instructions, without buildah."""
 
+import random
+import re
 import tarfile
 import zipfile
 
@@ -151,6 +153,34 @@ def test_the_base_image_gives_the_directory_variables_and_volumes(translate):
 )
 def test_variables_and_quotes(text, expected):
     assert expand(text, {"A": "a/b.c", "EMPTY": ""}) == expected
+
+
+def test_patterns_match_as_with_backtracking():
+    chance = random.Random(1)
+    for _ in range(1000):
+        value = "".join(chance.choices("ab", k=chance.randrange(8)))
+        pattern = "".join(chance.choices("ab?**", k=chance.randrange(1, 7)))
+        greedy = pattern.replace("?", ".").replace("*", ".*")
+        for operator, expression in {"##": f"^{greedy}", "#": f"^{greedy.replace('*', '*?')}", "/": greedy}.items():
+            assert expand(f"${{A{operator}{pattern}}}", {"A": value}) == re.sub(expression, "", value, count=1)
+
+
+@pytest.mark.parametrize("operator", ["#", "##", "%", "%%", "/", "//"])
+def test_many_stars_do_not_take_exponential_time(operator):
+    assert expand(f"${{A{operator}{'*x' * 20}y{'x*' * 20}}}", {"A": "x" * 100}) == "x" * 100
+
+
+def test_deeply_nested_variables_are_refused():
+    with pytest.raises(ConfigurationError, match="nests too many variables"):
+        expand("${A:-" * 5000, {})
+
+
+def test_a_long_chain_of_stages_inherits_from_its_first():
+    first = "FROM --platform=linux/s390x base AS s0\nHEALTHCHECK --start-interval=2s CMD true\n"
+    chain = "".join(f"FROM s{number} AS s{number + 1}\n" for number in range(1200))
+    parsed = ParsedDockerfile(first + chain, "Dockerfile", None, {})
+    assert parsed.start_interval_s == 2
+    assert parsed.render({}).endswith("FROM --platform=linux/s390x stage1199 AS stage1200\n")
 
 
 def test_an_archive_with_an_owner_is_unpacked_and_copied(translate, tmp_path):

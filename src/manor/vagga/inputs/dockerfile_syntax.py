@@ -369,10 +369,10 @@ class ParsedDockerfile:
         stage.base = base._replace(name=source)
 
     def _start_interval(self, number: int) -> float | None:
-        stage = self._stages[number]
-        check = next((one for one in reversed(stage.body) if one.keyword == "HEALTHCHECK"), None)
+        instructions = (instruction for stage in self._lineage(number) for instruction in reversed(stage.body))
+        check = next((instruction for instruction in instructions if instruction.keyword == "HEALTHCHECK"), None)
         if check is None:
-            return self._start_interval(base) if isinstance(base := self._base(number), int) else None
+            return None
         found = _START_INTERVAL.search(check.flags)
         try:
             return None if found is None else _go_duration(found[1].strip("\"'"))
@@ -394,11 +394,17 @@ class ParsedDockerfile:
         base = self._stages[number].base
         return self._by_name[base.name.lower()] if self._is_stage(base.name, before=number) else base
 
+    def _lineage(self, number: int) -> Iterator[_Stage]:
+        """Yield a stage and those that it starts from, nearest first."""
+        base: int | BaseImage = number
+        while isinstance(base, int):
+            yield self._stages[base]
+            base = self._base(base)
+
     def _architecture(self, number: int) -> str:
         """Return a stage's architecture, without a variant: the images that buildah gets have none."""
-        if isinstance(base := self._base(number), int):
-            return self._architecture(base)
-        return without_variant(base.architecture or self.setting.automatic_args["TARGETARCH"])
+        *_, first = self._lineage(number)
+        return without_variant(first.base.architecture or self.setting.automatic_args["TARGETARCH"])
 
     def _is_stage(self, name: str, *, before: int) -> bool:
         return self._by_name.get(name.lower(), before) < before

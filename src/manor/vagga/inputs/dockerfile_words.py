@@ -60,7 +60,12 @@ def expand(
 
     `spend` gets the length of each substituted text before it is copied, and may raise.
     """
-    return _Reader(text, variables, escape, is_document, is_strict, spend).read()
+    try:
+        return _Reader(text, variables, escape, is_document, is_strict, spend).read()
+    except RecursionError:
+        raise ConfigurationError(
+            f"the Dockerfile nests too many variables in `{text[:40]}…`; use several ARGs"
+        ) from None
 
 
 class _Reader:
@@ -133,7 +138,7 @@ class _Reader:
                 length = _prefix_length(value[::-1], _wildcards(word)[::-1], longest=operator == "%%")
                 return value[: len(value) - length]
             case "/" | "//":
-                pattern = "".join(_wildcards(word))
+                pattern = _expression(_wildcards(word), longest=True)
                 return re.sub(pattern, lambda _: self._paid(replacement), value, count=int(operator == "/"))
         return value
 
@@ -148,6 +153,23 @@ def _wildcards(pattern: str) -> list[str]:
     return [{"*": ".*", "?": "."}.get(part) or re.escape(part[-1]) for part in parts]
 
 
+def _expression(wildcards: list[str], *, longest: bool) -> str:
+    """Join `_wildcards` without exponential backtracking.
+
+    Only the last star decides where a match ends, so the text between two stars keeps its first occurrence.
+    """
+    pieces = [""]
+    for part in wildcards:
+        if part == ".*":
+            pieces.append("")
+        else:
+            pieces[-1] += part
+    if len(pieces) == 1:
+        return pieces[0]
+    first, *middle, last = pieces
+    return "".join([first, *(f"(?>.*?{piece})" for piece in middle), ".*" if longest else ".*?", last])
+
+
 def _prefix_length(value: str, wildcards: list[str], *, longest: bool) -> int:
-    found = re.match("".join(".*?" if part == ".*" and not longest else part for part in wildcards), value)
+    found = re.match(_expression(wildcards, longest=longest), value)
     return found.end() if found else 0
