@@ -4,8 +4,11 @@ import sys
 
 import pytest
 
+from manor.deployment.assemble.build_images import needs_node
+from manor.deployment.release import DeployFailed
 from manor.vagga import builder_choice
 from manor.vagga.builder_choice import BuilderKind, UnknownBuilder, builds_on_node, choose_builder, requested_builder
+from manor.vagga.inputs.registry_tags import can_ask_registries
 
 READY = 'case "$1" in version) echo linux;; esac'
 STOPPED = 'test "$1" = buildx'
@@ -72,3 +75,18 @@ def test_the_option_wins_over_the_environment(monkeypatch):
     monkeypatch.setenv("MANOR_BUILDER", "podman")
     with pytest.raises(UnknownBuilder, match="MANOR_BUILDER is `podman`; write docker, buildah or node"):
         requested_builder()
+
+
+@pytest.mark.parametrize(("docker", "expected"), [(STOPPED, True), (WITHOUT_BUILDKIT, False), (None, False)])
+def test_docker_queries_registries_only_with_buildx(install, docker, expected):
+    install(docker=docker)
+    assert can_ask_registries() is expected
+
+
+@pytest.mark.parametrize(("option", "setting"), [("docker", "--builder docker"), (None, "MANOR_BUILDER=buildah")])
+def test_a_mac_is_told_which_setting_needs_linux(monkeypatch, option, setting):
+    monkeypatch.setenv("MANOR_BUILDER", "buildah")
+    monkeypatch.setattr(sys, "platform", "darwin")
+    with pytest.raises(DeployFailed, match=f"`{setting}` works only on Linux; leave it out"):
+        needs_node({}, option)
+    assert needs_node({}, "node")

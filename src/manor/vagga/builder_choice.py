@@ -56,7 +56,12 @@ def requested_builder(option: str | None = None) -> BuilderKind | None:
 def docker_is_reachable() -> bool:
     """Whether the user's Docker engine responds, runs Linux containers, and has BuildKit."""
     system = _output_of("docker", "version", "--format={{.Server.Os}}")
-    return system == "linux" and _output_of("docker", "buildx", "version") is not None
+    return system == "linux" and has_buildx()
+
+
+def has_buildx() -> bool:
+    """Return whether `docker` is installed with its buildx plugin, which Colima and some distributions leave out."""
+    return _output_of("docker", "buildx", "version") is not None
 
 
 def choose_builder(

@@ -19,7 +19,7 @@ from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.kernel.startup import importing
-from manor.vagga.builder_choice import BuilderKind, builds_on_node, requested_builder
+from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
 from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
@@ -42,14 +42,21 @@ _BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buil
 
 
 def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
-    """Return whether a node builds a Compose project's generated containers. `option` is `--builder`."""
+    """Return whether a node builds a Compose project's generated containers. `option` is `--builder`.
+
+    Raises DeployFailed if the requested builder cannot work on this operating system.
+    """
+    builder = requested_builder(option)
+    if builder in LOCAL_BUILDERS and sys.platform != "linux":
+        setting = f"--builder {builder}" if option else f"{VARIABLE}={builder}"
+        raise DeployFailed(f"`{setting}` works only on Linux; leave it out to build on a node")
     steps = {container["setup"][0].tag for container in containers.values()}
     programs: tuple[str, ...] = ()
     if "Dockerfile" in steps:
         programs = ("buildah", "skopeo")
     elif "Image" in steps:
         programs = ("skopeo",)
-    return builds_on_node(requested_builder(option), programs)
+    return builds_on_node(builder, programs)
 
 
 def build_roles(

@@ -27,7 +27,7 @@ SCRIPTS: Final = "/dev/pipes"  # where RUN finds that context; it sees the sandb
 CHECKSUM_SINCE: Final = (1, 33)
 SECRET_VARIABLES_SINCE: Final = (1, 44)
 PRIVATE_WRITES_SINCE: Final = (1, 39)  # before, writes to a bind mount change its source
-ELSEWHERE: Final = "or use `--builder docker`"
+ELSEWHERE: Final = "or build on a Linux computer with `--builder docker`"
 
 _FLAGS: Final = {
     "ADD": ("chown", "chmod", "link", "checksum", "keep-git-dir"),

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.vagga.builder_choice import has_buildx
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.platforms import host_architecture
 from manor.vagga.inputs.docker_engine import has_image
@@ -33,7 +34,7 @@ class _Lookup(msgspec.Struct):
 
 
 def can_ask_registries() -> bool:
-    return bool(shutil.which("skopeo") or shutil.which("docker"))
+    return shutil.which("skopeo") is not None or has_buildx()
 
 
 def resolve_tag(reference: str, architecture: str | None) -> PulledImage:
