@@ -241,3 +241,21 @@ def test_a_domain_takes_the_only_port_that_its_image_exposes(project, monkeypatc
     assert [config.readiness.tcp for *_, config in release.built(release.spec.daemons)] == ["2368"]
     with pytest.raises(ConfigError, match="the image exposes 22/tcp, 3000/tcp; write"):
         build("22/tcp", "3000/tcp")
+
+
+@pytest.mark.system
+def test_only_a_service_that_runs_needs_a_command(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    write_layout(project.root / "image", [layer("library")])
+
+    def build(scale):
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        compiled = Compiled(project.root, f"services: {{base: {{image: 'oci:image', scale: {scale}}}}}")
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        build_images(project.root, ["shop-base"], Mock(), ["_build", "--layered"])
+        return list(check_executables(compiled.project, finished(compiled)))
+
+    assert build(scale=0) == []
+    with pytest.raises(DeployFailed, match="no default command"):
+        build(scale=1)

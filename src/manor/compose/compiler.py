@@ -271,6 +271,8 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     declaration = declare(service, services)
     kind = "Command" if service.is_command else "Daemon"
     overrides |= mounts.image_options
+    if service.spec.replicas == 0 and not service.spec.command:  # such as a mere base for other images
+        overrides["optional-command"] = True
     record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
     record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
     return [*processes, _Process(service.name, service.is_command, record, declaration)]

@@ -133,7 +133,7 @@ class NodeBuild:
         logins = {registry: login for registry in context.registries if (login := find_login(registry))}
         credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""), context.private_files)
         containers = {
-            name: {**container, "setup": list(map(self._native_step, container["setup"]))}
+            name: {**container, "setup": [self._step_for_node(step, synced) for step in container["setup"]]}
             for name, container in compose.native.containers.items()
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
@@ -165,13 +165,15 @@ class NodeBuild:
             if Spread(self._agent, self._display, image, others, self._node).run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
-    def _native_step(self, step: Tagged) -> Tagged:
-        """Return a build step without its `architecture`, if that is the node's.
+    def _step_for_node(self, step: Tagged, synced: protocol.Reply) -> Tagged:
+        """Return a build step without the node's own `architecture`, and without an option that it does not know.
 
         Only a client of another architecture names the node's. All clients must get the same cache keys.
         """
         if step.tag in ("Image", "Dockerfile") and step.value.get("architecture") == self._architecture:
-            return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
+            return _without_option(step, "architecture")
+        if step.tag == "ImageConfig" and not synced.takes_optional_command:
+            return _without_option(step, "optional-command")
         return step
 
     def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:
@@ -244,6 +246,10 @@ class NodeBuild:
         response = self._agent.ask("POST", self._path + self._query, msgspec.msgpack.encode(message))
         self._agent.check("POST", self._path, response)
         return msgspec.msgpack.decode(response.body, type=protocol.Reply)
+
+
+def _without_option(step: Tagged, option: str) -> Tagged:
+    return Tagged(step.tag, {key: value for key, value in step.value.items() if key != option})
 
 
 def _accepts(node: NodeInfo, sandbox: str) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +18,9 @@ from manor.vagga.steps.step import CacheInputs, Step
 if TYPE_CHECKING:
     from manor.vagga.inputs.file_digests import ProjectFiles
     from manor.vagga.steps.build_root import BuildRoot
+
+# lithos needs an executable. If such a container is started after all, its error shows this path.
+_NO_COMMAND: Final = "/the-image-has-no-default-command"
 
 
 class HealthCheckOverrides(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,6 +63,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     temporary_volumes: bool = False
     start_rules: StartRules | None = None
     mounted: tuple[str, ...] = ()
+    optional_command: bool = False
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         """Later options count only when they are set, so that images of earlier releases keep their versions."""
@@ -68,13 +72,15 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             del inputs["health_check"]["start_interval"]
         if self.ready_port == "exposed" and self.start_rules is not None:
             inputs["ready_port"] = "any exposed"  # earlier releases ignored an image with several
-        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules", "mounted")
+        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules", "mounted", "optional_command")
         return {name: value for name, value in inputs.items() if value or name not in later}
 
     def build(self, guest: BuildRoot) -> None:
         config = self.applied_to(guest.state.image_config, guest.state.environ)
         if not config.command():
-            raise PreparationError("the image has no default command; set `command`")
+            if not self.optional_command:
+                raise PreparationError("the image has no default command; set `command`")
+            config = replace(config, cmd=[_NO_COMMAND])
         policy = VolumePolicy(self.volume_prefix, self.temporary_volumes)
         ready_port, start_rules = self.readiness(config)
         text = lithos_config(
