@@ -102,12 +102,13 @@ def _install_programs(connection: socket.socket) -> None:
     if missing := [package for program, package in PACKAGES.items() if not shutil.which(program)]:
         unit = ["systemd-run", "--quiet", "--wait", "--collect", "--setenv=DEBIAN_FRONTEND=noninteractive"]
         unit.append("--setenv=NEEDRESTART_SUSPEND=1")  # Ubuntu's needrestart would restart daemons, and this build
+        unit.append("--property=SyslogIdentifier=manor-apt")
         apt = subprocess.Popen([*unit, "sh", "-c", INSTALL, "sh", *missing], stdin=subprocess.DEVNULL)
         while apt.poll() is None:
             _keep_waiting(connection, f"installing {', '.join(missing)}")
         if apt.returncode:
             remedy = "an administrator runs `manor setup --node-builds`, or installs them on this node"
-            raise ManorError(f"apt cannot install {' '.join(missing)}; {remedy}")
+            raise ManorError(f"apt cannot install {' '.join(missing)} (see `journalctl -t manor-apt`); {remedy}")
 
 
 def _keep_waiting(connection: socket.socket, reason: str) -> None:

@@ -7,14 +7,12 @@ export LC_ALL=C PATH="$PATH:/usr/sbin:/sbin"
 has() { command -v "$1" >/dev/null; }
 try_id_mapping=$1; shift
 
+. ./apt_locks.sh
 manor="$(dpkg-query -W -f '${db:Status-Status}' manor)"
 [ ! -e /etc/manor/cluster.key ] || echo is_node=true
 if [ "$manor" != installed ]; then
     systemctl list-jobs | grep -q ' cloud-final\.service' && echo awaits_cloud_init=true
-    lslocks -nr -o PATH,PID,COMMAND | grep -E '^/var/(lib/dpkg|lib/apt/lists|cache/apt/archives)/lock' |
-        while read -r path pid name; do  # apt in a container has the same paths
-            [ "/proc/$pid/root$path" -ef "$path" ] && echo "apt_user=$name (PID $pid)"
-        done
+    apt_users | sed 's/^/apt_user=/'
 fi
 case "$manor" in "" | not-installed | config-files)  # setup repairs its own interrupted installation
     apt-get --simulate check 2>&1 | sed -nE 's/^(E|Error): /apt_error=/p' | head -n 1
