@@ -77,6 +77,22 @@ def test_the_limit_and_clean_leave_the_last_build(build, project):
     assert build_version("5") == ["5"]
 
 
+def test_large_steps_stay_only_for_the_last_build_and_the_last_failure(build, project):
+    def attempt(version, size, last_command):
+        step = f"echo {version} > /version && busybox truncate -s {size} /large"
+        build(
+            text=f"FROM oci:base AS build\nRUN {step}\nRUN {last_command}\nFROM scratch\nCOPY --from=build /version /\n"
+        )
+
+    attempt(1, "1M", "true")
+    for version in "23":
+        with pytest.raises(AssertionError, match="buildah failed"):
+            attempt(version, "129M", "exit 1")
+        assert stored_versions(project) == ["1", "1", version]
+    attempt(4, "1M", "true")
+    assert stored_versions(project) == ["4", "4"]
+
+
 def test_the_container_that_was_built_longest_ago_loses_its_steps(tmp_path):
     cache = tmp_path / "data"
     names = [str(number) for number in range(VARIANTS_MAX + 1)]

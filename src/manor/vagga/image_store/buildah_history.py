@@ -21,6 +21,7 @@ VARIANTS_MAX: Final = 32  # a container's name can keep changing too, as with a 
 HISTORY_FILE: Final = "builds.json"  # beside the cache
 MEASURE_EVERY_S: Final = 600
 ID_DIGITS: Final = 11  # buildah prints at least these
+_FAILED: Final = "(failed)"  # ends the name of a variant's entry for its last attempt
 _STEP_RESULT: Final = re.compile(rb"(?m)^--> (?:Using cache )?([0-9a-f]{%d})[0-9a-f]*$" % ID_DIGITS)
 
 
@@ -55,9 +56,24 @@ def record_build(cache: Path, variant: str, steps: list[str], owner: str = "") -
     """Record a successful build. Each `owner`, such as a container, has a `variant` per target and architecture."""
     history = _read_history(cache)
     key = f"{variant} {owner}".rstrip()
+    history.pop(f"{key} {_FAILED}", None)
     earlier = history.pop(key, None) or history.pop(variant, [])  # earlier releases recorded no owner
     history[key] = [*(build for build in earlier if build != steps), steps]
     write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
+
+
+def record_failure(cache: Path, variant: str, steps: list[str], owner: str) -> None:
+    """Record the finished steps of a failed build. They count as a last build until the next attempt ends."""
+    history = _read_history(cache)
+    history[f"{variant} {owner} {_FAILED}"] = [steps]
+    write_whole(cache.with_name(HISTORY_FILE), msgspec.json.encode(history))
+
+
+def superseded_images(cache: Path) -> list[str]:
+    """Return the images that are in no variant's last build. There are none if the steps of one are unknown."""
+    history = _read_history(cache)
+    is_known = history and all(builds and builds[-1] for builds in history.values())
+    return unused_images(cache, builds_kept=1) if is_known else []
 
 
 def forget_old_builds(cache: Path) -> list[str]:

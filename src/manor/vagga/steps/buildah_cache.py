@@ -7,14 +7,23 @@ import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 from manor.kernel.files import remove_tree, write_whole
-from manor.vagga.image_store.buildah_history import forget_old_builds, is_due_for_measuring, unused_images
+from manor.vagga.image_store.buildah_history import (
+    forget_old_builds,
+    is_due_for_measuring,
+    superseded_images,
+    unused_images,
+)
 from manor.vagga.image_store.buildah_storage import COMMITTED, Sweep
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, locked, refuse_link
 from manor.vagga.inputs.mount_keys import short_digest
 from manor.vagga.steps.build_root import BuildRoot
+
+# Steps that the last build has replaced only help to undo an edit.
+_SUPERSEDED_BYTES_MAX: Final = 128 << 20
 
 
 def _entry_name(dockerfile: Path) -> str:
@@ -55,7 +64,8 @@ def rebuild_key(guest: BuildRoot, file: str, build: str, text: str | None) -> st
 def trim_cache(store: Store, dockerfile: Path, bytes_max: int) -> None:
     """Delete a build's working containers, and old steps. A build that is using the cache does this afterwards.
 
-    Above `bytes_max` only the last build of each variant stays, and nothing if that is too large as well.
+    Only the last build of each variant stays if the others are large, or the cache exceeds `bytes_max`. Nothing stays
+    if it still does.
     """
     name = _entry_name(dockerfile)
     if not (store.cache / name / "data").exists():
@@ -75,6 +85,10 @@ def trim_cache(store: Store, dockerfile: Path, bytes_max: int) -> None:
 
 
 def _limit_size(cache: Path, layer_bytes: int, bytes_max: int) -> None:
+    lean = Sweep(cache, superseded_images(cache))
+    if layer_bytes - lean.layer_bytes > _SUPERSEDED_BYTES_MAX:
+        lean.run()
+        layer_bytes = lean.layer_bytes
     estimate = layer_bytes + size_of(cache / "export")  # cheap, but without the cache mounts
     if (is_due_for_measuring(cache.parent) or estimate > bytes_max) and size_of(cache) > bytes_max:
         Sweep(cache, unused_images(cache, builds_kept=1)).run()

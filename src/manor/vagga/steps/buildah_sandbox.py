@@ -47,6 +47,12 @@ SANDBOX_ENVIRON: Final = {
 }
 
 
+class BuildahFailed(StepFailed):
+    """`steps` has the ids of those that buildah had built or reused by then."""
+
+    steps: Sequence[str] = ()
+
+
 def run_sandboxed(
     guest: BuildRoot, cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
 ) -> list[str]:
@@ -65,7 +71,9 @@ def run_sandboxed(
         )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
-        raise StepFailed(f"buildah failed: {without_middle(causes[-1], 1000)}") from None
+        failure = BuildahFailed(f"buildah failed: {without_middle(causes[-1], 1000)}")
+        failure.steps = steps
+        raise failure from None
     return steps
 
 

@@ -24,7 +24,7 @@ import msgspec
 
 from manor.config.units import Pattern
 from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
-from manor.vagga.image_store.buildah_history import record_build
+from manor.vagga.image_store.buildah_history import record_build, record_failure
 from manor.vagga.image_store.buildah_storage import COMMITTED, stored_diff_ids
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
@@ -63,7 +63,7 @@ from manor.vagga.redaction import read_secrets
 from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN
 from manor.vagga.steps.buildah_cache import locked_cache, rebuild_key
-from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, run_sandboxed
+from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, BuildahFailed, run_sandboxed
 from manor.vagga.steps.dockerfile_context import (
     context_fields,
     copy_context,
@@ -401,17 +401,24 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         commands += [[*build, "--tag=localhost/result", directory], ["sh", "-ec", EXPORT_SCRIPT]]
         result = guest.own_directory(job.parent) / "image"
         base_layers = dict(layer for place in linked.glob("[0-9]*") for layer in gzipped_layers(place).items())
+        base_tags = [f"{name}:latest" for name in names.values()]
+        variant = f"{self.target} {self.architecture}"
         with locked_cache(guest, self.file, is_fresh=guest.force) as cache:
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             export.skip_layers(base_layers)
             has_new_base = not stored_diff_ids(cache).issuperset(base_layers)
-            steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            try:
+                steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+            except BuildahFailed as error:
+                with contextlib.suppress(OSError):  # the disk may be full
+                    record_failure(cache, variant, [*error.steps, *base_tags], owner)
+                raise
             refuse_link(job / "config.json")
             config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation)
             exported = export.take_image(self.architecture, result, config)
             restore_holes(exported, cache / "storage", has_new_base=has_new_base)
-            steps += [f"{name}:latest" for name in (*names.values(), "localhost/result") if steps]
-            record_build(cache, f"{self.target} {self.architecture}", steps, owner)
+            steps += [*base_tags, "localhost/result:latest"] if steps else []
+            record_build(cache, variant, steps, owner)
         return result
 
     def _check_unchanged(self, guest: BuildRoot, counted: Mapping[str, Any], inputs: Mapping[str, Any]) -> None:
