@@ -19,7 +19,7 @@ from manor.deployment.assemble.compilation import (
 )
 from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.assemble.preflight import check_known_options
-from manor.deployment.assemble.provenance import check_provenance, record_origin
+from manor.deployment.assemble.provenance import check_provenance, check_uncommitted, record_origin
 from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
@@ -121,6 +121,26 @@ def test_a_release_records_its_origin(acme):
     assert origin.commit == (acme / ".git/refs/heads" / origin.branch).read_text().strip()
     git(acme, "add", "compose.yaml")
     assert read_origin(acme).dirty
+
+
+def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acme):
+    (acme / "shop").mkdir()
+    for name in ("other.py", "shop/a b.py", "shop/c.py"):
+        (acme / name).touch()
+    git(acme, "add", ".")
+    commit(acme, "add the code", 6)
+    cluster = Cluster(acme / "shop")
+
+    def lines_after_editing(name):
+        (acme / name).write_text("edited")
+        cluster.check(acme / "shop")
+        Review(cluster.say, strict=True).report(check_uncommitted(cluster.provenance))
+        return cluster.said
+
+    line = "this release is built with uncommitted changes: shop/a b.py"
+    assert lines_after_editing("other.py") == []
+    assert lines_after_editing("shop/a b.py") == [line]
+    assert lines_after_editing("shop/c.py") == [f"{line} and 1 more"]
 
 
 @pytest.mark.parametrize("url", ["https://git.example.com/globex/shop.git", None])

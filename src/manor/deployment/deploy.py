@@ -9,7 +9,7 @@ from typing import Protocol, TypeVar
 from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
-from manor.deployment.assemble.provenance import Provenance, check_provenance, record_origin
+from manor.deployment.assemble.provenance import Provenance, check_provenance, check_uncommitted, record_origin
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.findings import Finding, Review
@@ -52,6 +52,8 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
         changes = [_compare(connection, release, options) for release in releases]
         review.collect(data.check_logins(changes))
         plans = make_plans(connection, changes, options)
+        if any(plan.release is not None for plan in plans):
+            review.collect(check_uncommitted(provenance))
 
         # Confirm. Nothing has changed so far.
         confirm_plans(session, changes, plans, options, review)

@@ -50,6 +50,12 @@ def read_origin(directory: Path) -> Origin:
     )
 
 
+def uncommitted_files(directory: Path) -> list[str]:
+    """Return the tracked files below a directory that differ from HEAD, relative to the repository."""
+    entries = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=no", "--", ".")
+    return [_plain(entry.split(maxsplit=1)[-1]) for entry in entries.split("\0") if entry]
+
+
 def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None:
     """Return how many commits only HEAD has, and how many only `commit` has. None if this clone lacks `commit`."""
     if commit is None or not _COMMIT.fullmatch(commit):

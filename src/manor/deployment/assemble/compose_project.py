@@ -96,7 +96,13 @@ class ComposeProject(Struct, frozen=True):
         options = compiled.options
         found = fetch_provenance(connection, project.directory, self.names, options.env_file or ())
         origin = replace(found.origin, compose_file=visible(Path(project.file).name), variables=record_sources(project))
-        return replace(found, origin=origin, volumes=compiled.native.volumes, is_named=bool(options.project_name))
+        return replace(
+            found,
+            origin=origin,
+            root=compiled.root,
+            volumes=compiled.native.volumes,
+            is_named=bool(options.project_name),
+        )
 
     def build(
         self, session: Session, compiled: Compilation, review: Review, workspace: ExitStack

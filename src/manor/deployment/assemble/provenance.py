@@ -13,7 +13,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.delivery.origin import ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
-from manor.deployment.assemble.checkout import commits_apart, read_origin
+from manor.deployment.assemble.checkout import commits_apart, read_origin, uncommitted_files
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
@@ -30,6 +30,8 @@ class Provenance(Struct, frozen=True, kw_only=True):
     volumes: Collection[str] = ()
     # Whether the command line names the project, as for a second environment.
     is_named: bool = False
+    # The directory that also holds the build contexts, if they may be outside of `directory`.
+    root: Path | None = None
 
 
 def fetch_provenance(
@@ -54,6 +56,14 @@ def check_provenance(connection: Connection, provenance: Provenance, *, strict: 
         yield from _check_checkout(connection, provenance, name, strict=strict)
         if not provenance.is_named and (renamed := _describe_rename(connection, provenance, name)):
             yield Finding(Severity.HAZARD, renamed)
+
+
+def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
+    """Yield a notice if the project has uncommitted changes. Those elsewhere in its repository do not count."""
+    files = uncommitted_files(provenance.root or provenance.directory) if provenance.origin.dirty else []
+    if files:
+        others = f" and {len(files) - 1} more" if len(files) > 1 else ""
+        yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
 
 
 def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
