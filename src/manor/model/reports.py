@@ -60,6 +60,7 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     listening: bool = False
     error: str | None = None
     exit_status: int | None = None  # of its last exit; 128 + N after signal N
+    hostname: str | msgspec.UnsetType = msgspec.UNSET  # of one with an `overlay_address`
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET  # so it will never be ready
     check_failed: bool | msgspec.UnsetType = msgspec.UNSET  # it is starting, and Docker would call it unhealthy
     writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET  # to a path that is no named volume

@@ -151,6 +151,25 @@ def test_all_ports_are_reachable_within_a_network_and_nowhere_else(lan):
     wait_until(lambda: a.call(netlink.routes_ipv4) == ["192.0.2.0/24"], "the removal of all routes")
 
 
+def test_an_instance_has_dockers_names_on_every_node_within_its_networks(lan):
+    configs = MEMBERS | {"worker": MEMBERS["back"] | {"hostname": "worker", "unique-hostname": True}}
+    configs["impostor"] = MEMBERS["back"] | {"hostname": "example.test"}
+    a, b = lan.node("a", configs), lan.node("b", configs)
+    services = {"worker": service("back"), "db": service("back"), "web": service("front")}
+    lan.schedule["roles"] = {"shop": {"services": services}}
+    lan.place(a, "shop", worker_1="worker", db="impostor", web="front")
+    lan.place(b, "shop", worker_2="worker")
+    start(lan, a, b)
+    first, db, web = (settle(lan, a, f"shop/{name}.0") for name in ("worker_1", "db", "web"))
+    second = settle(lan, b, "shop/worker_2.0")
+    near, far = ((worker.root / "etc/hosts").read_text().partition(" worker-")[2][:6] for worker in (first, second))
+    assert db.lookup(f"worker-{near}") == second.lookup(f"worker-{near}") == [first.address]
+    assert db.lookup(f"worker-{far}") == db.lookup("shop-worker-2") == [second.address]
+    assert (second.lookup("shop-db-1"), db.lookup("shop-db-1")) == ([second.resolve("db")], [db.address])
+    assert first.lookup("example.test") == 2, "a host name cannot take over a public one"
+    assert web.lookup(f"worker-{near}") == 2, "it is in another network"
+
+
 def test_dns_knows_services_and_outlives_the_supervisor(lan):
     a, b, upstream = lan.node("a", MEMBERS), lan.node("b", MEMBERS), lan.host("upstream")
     lan.enter_context(upstream_server(upstream))

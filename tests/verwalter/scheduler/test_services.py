@@ -117,7 +117,11 @@ def test_a_service_with_networks_needs_no_port_and_lists_its_instances():
         host["report"]["instances"]["shop/db-a.0"]["overlay_address"] = f"10.216.{number}.9"
     first = derive(roles, nodes)
     assert backends(first)["a"]["ready_addresses"] == ["10.216.0.9"]
-    assert backends(first)["b"] == {"entries": ["db-a"], "starting_addresses": ["10.216.1.9"]}
+    assert backends(first)["b"] == {
+        "entries": ["db-a"],
+        "starting_addresses": ["10.216.1.9"],
+        "names": {"shop-db-2": "10.216.1.9"},
+    }
     assert first["nodes"]["a"]["subnet"] != first["nodes"]["b"]["subnet"]
 
     first["tunnel_port"], first["nodes"]["a"]["subnet"] = 61001, 0

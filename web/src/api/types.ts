@@ -404,6 +404,7 @@ export type Instance = {
   listening?: boolean
   error?: string | null
   exit_status?: number | null
+  hostname?: string
   check_cannot_run?: boolean
   check_failed?: boolean
   writes_to_host?: boolean

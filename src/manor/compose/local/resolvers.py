@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from manor.compose.network_mode import is_on_host_network, network_owner
 from manor.compose.networks import is_internal, network_names
+from manor.compose.process import default_hostname
 from manor.compose.service import Service
 from manor.kernel import namespaces
 from manor.lithos.network import dns
 from manor.lithos.network.resolver import Resolver, listen
+from manor.model.network.service_map import container_name
 
 
 class Reach(NamedTuple):
@@ -54,7 +56,11 @@ def network_member(service: Service) -> Member:
         name=service.name,
         owner="" if is_on_host_network(service) else network_owner(service).name,
         networks=network_names(service),
-        aliases=[name for name in (spec.hostname, spec.container_name, *aliases) if name],
+        aliases=[
+            spec.hostname or default_hostname(service),
+            spec.container_name or container_name(f"{service.project.name}/{service.name}", 1),
+            *filter(None, aliases),
+        ],
         links=list(spec.links),
         is_internal=is_internal(service),
         upstreams=list(spec.dns),

@@ -297,6 +297,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
         pending: a configuration change that the running container has not picked up.
         waits_for: what holds up its first start, such as a service in `depends-on`.
         awaits_schedule: present while that is the first schedule after a boot.
+        hostname: present if a container with `networks` has its own.
         check_cannot_run: present while the program of its readiness check is missing or not executable.
         check_failed: present while it has not been ready yet, and Docker would call it unhealthy.
         passed_first_check: present if it became ready at its first regular check, so `start_ms` is an upper bound.
@@ -332,6 +333,7 @@ class InstanceStatus(msgspec.Struct, frozen=True, kw_only=True):
     pending: str | None = None
     waits_for: str | None = None
     awaits_schedule: bool | msgspec.UnsetType = msgspec.UNSET
+    hostname: str | msgspec.UnsetType = msgspec.UNSET
     check_cannot_run: bool | msgspec.UnsetType = msgspec.UNSET
     writes_to_host: bool | msgspec.UnsetType = msgspec.UNSET
     hook_failed: bool | msgspec.UnsetType = msgspec.UNSET

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.state import Record
 from manor.lithos.network.dns import Zone
-from manor.lithos.network.routing import virtual_ip
-from manor.model.network.service_map import Backend, ServiceMap
+from manor.lithos.network.routing import Routes, virtual_ip
+from manor.model.network.service_map import Backend, ServiceMap, container_name
+
+# Without a dot, so that an instance cannot take over a public name.
+_INSTANCE_NAME: Final = re.compile(r"(?ai)(?!localhost\Z)[\w-]{1,63}")
+
+InstanceNames = dict[str, list[str]]  # a name has no address while its instance is down
 
 
 class Access(NamedTuple):
@@ -32,8 +38,30 @@ class Access(NamedTuple):
         return " ".join([self.sandbox, *self.networks, *["(internal)"] * self.internal])
 
 
+def plan_instance_names(config: MasterConfig, services: ServiceMap, routes: Routes) -> dict[str, InstanceNames]:
+    """Return the names of each service's instances, by its virtual IP. Local host names do not wait for the map."""
+    local = {routes.overlay_addresses[instance]: hostname for instance, hostname in routes.hostnames.items()}
+    planned = {}
+    for name, service in services.services.items():
+        if not service.networks:
+            continue
+        service_ip = virtual_ip(config, service)
+        addresses = set(routes.pools[service_ip].addresses)
+        names = {container_name(name, 1): [service_ip]}
+        for backend in service.backends.values():
+            names |= {host: [address] if address in addresses else [] for host, address in backend.names.items()}
+        names |= {local[address]: [address] for address in sorted(addresses) if address in local}
+        planned[service_ip] = {host: found for host, found in names.items() if _INSTANCE_NAME.fullmatch(host)}
+    return planned
+
+
 def container_zone(
-    config: MasterConfig, services: ServiceMap, record: Record, names: Mapping[str, str], tasks: Mapping[str, list[str]]
+    config: MasterConfig,
+    services: ServiceMap,
+    record: Record,
+    names: Mapping[str, str],
+    tasks: Mapping[str, list[str]],
+    instance_names: Mapping[str, InstanceNames] = {},
 ) -> Zone:
     """Return the names of a container with `networks`. `tasks`: virtual IP -> the addresses of its instances.
 
@@ -41,9 +69,15 @@ def container_zone(
     """
     own = _own_virtual_ip(config, services, InstanceName.parse(record.name))
     itself = {record.hostname: [record.address]} if record.hostname and record.address else {}
+    instances = {
+        name: [record.address] if record.address and addresses == [own] else addresses
+        for service_ip in dict.fromkeys(names.values())
+        for name, addresses in instance_names.get(service_ip, {}).items()
+    }
+    listed = {f"tasks.{name}": tasks[address] for name, address in names.items() if address in tasks}
     return Zone(
         hosts={name: (record.address or address) if address == own else address for name, address in names.items()},
-        tasks=itself | {f"tasks.{name}": tasks[address] for name, address in names.items() if address in tasks},
+        tasks=instances | itself | listed,
     )
 
 

@@ -35,7 +35,7 @@ from manor.lithos.formats.service_map_file import read_service_map, standby_path
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
 from manor.lithos.network import dead_peers, host_firewall, links, nftables
-from manor.lithos.network.access import Access, container_zone
+from manor.lithos.network.access import Access, InstanceNames, container_zone, plan_instance_names
 from manor.lithos.network.closed_ports import find_unallowed_ports
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.draining import mute_before_kill
@@ -77,6 +77,7 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
     groups: dict[str, int] = {}  # by `Access.key`
     names: dict[str, dict[str, str]] = {}  # by `Access.key`
     tasks: dict[str, list[str]] = {}  # by virtual IP
+    instance_names: dict[str, InstanceNames] = {}  # by virtual IP
     listening: set[str] = set()  # container ids
     dead: list[str] = []
     dead_networks: list[str] = []  # whose connections were ended
@@ -191,7 +192,8 @@ class Router:
         names = applied.names[Access.of(record).key]
         if not record.networks:
             return Zone(names)
-        return container_zone(self._config, self._service_map(applied.map_stamp), record, names, applied.tasks)
+        services = self._service_map(applied.map_stamp)
+        return container_zone(self._config, services, record, names, applied.tasks, applied.instance_names)
 
     def add_names(self, record: Record) -> None:
         """Give a container on the host's network its service names, before it starts."""
@@ -335,6 +337,7 @@ class Router:
             groups={access.key: group for access, group in groups.items()},
             names=names,
             tasks={address: pool.targets for address, pool in routes.pools.items()},
+            instance_names=plan_instance_names(self._config, services, routes),
             listening=listeners.listening,
             dead=routes.dead,
             dead_networks=dead_peers.dead_networks(self._config, services),

@@ -66,7 +66,7 @@ class Routes:
         frontends: the endpoints of each, repeated by weight; none means that connections are refused.
         instances: the names of the local instances that belong to a service.
         pools: by virtual IP.
-        overlay_addresses: of the local instances, by name.
+        overlay_addresses, hostnames: of the local instances, by name.
         listening, held_back: the names of local instances; see `listeners.py`.
         expected: the containers that may still open a port.
         subnets: those of the overlay network.
@@ -91,6 +91,7 @@ class Routes:
     instances: set[str] = field(default_factory=set)
     pools: dict[str, Pool] = field(default_factory=dict)
     overlay_addresses: dict[str, str] = field(default_factory=dict)
+    hostnames: dict[str, str] = field(default_factory=dict, kw_only=True)
     listening: set[str] = field(default_factory=set)
     held_back: set[str] = field(default_factory=set)
     with_own_ports: list[Record] = field(default_factory=list, kw_only=True)
@@ -257,6 +258,8 @@ def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Re
                 routes.routed.append(record)
             if record.networks:
                 routes.overlay_addresses[record.name] = record.address
+                if record.hostname:
+                    routes.hostnames[record.name] = record.hostname
     for service in services.services.values():
         if service.networks:
             pool = routes.pools[virtual_ip(config, service)] = _pool(services, service, routed, peers)

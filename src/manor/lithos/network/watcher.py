@@ -144,7 +144,12 @@ class NetworkWatcher:
         """Report a ready instance as starting until it is reachable, and add its address on the overlay network."""
         routes = self._routes
         if address := routes.overlay_addresses.get(status.name):
-            status = msgspec.structs.replace(status, overlay_address=address, listening=status.name in routes.listening)
+            status = msgspec.structs.replace(
+                status,
+                overlay_address=address,
+                hostname=routes.hostnames.get(status.name, msgspec.UNSET),
+                listening=status.name in routes.listening,
+            )
             status = self._with_ports(status)
         if status.state == "ready" and status.name in routes.held_back:
             error = self._describe_missing_port(status.name) or status.error

@@ -42,6 +42,11 @@ def parse_service_port(text: str) -> tuple[int, str]:
     return int(match[1]), match[2] or "tcp"
 
 
+def container_name(service: str, number: int) -> str:
+    """Return Docker Compose's name for an instance of `ROLE/DAEMON`, counted from 1."""
+    return f"{service.replace('/', '-')}-{number}"
+
+
 class ClusterNode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A cluster member. Without an IPv4 address its services are reachable only on the node itself.
 
@@ -65,6 +70,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         standby: the weight that it would have if it were not suspect or in maintenance.
         draining: entries that are being removed but may still serve -> since when, in ms since 1970.
         ready_addresses, draining_addresses, starting_addresses: of the instances on the overlay network.
+        names: the DNS names of single instances -> the address, once there is one.
     """
 
     entries: tuple[str, ...] = ()
@@ -74,6 +80,7 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ready_addresses: tuple[_Address, ...] = ()
     draining_addresses: tuple[_Address, ...] = ()
     starting_addresses: tuple[_Address, ...] = ()
+    names: dict[str, _Address | None] = {}
 
     @property
     def addresses(self) -> tuple[str, ...]:

@@ -381,6 +381,7 @@ class Reporter:
                 image=status.image,
                 address=status.address,
                 overlay_address=status.overlay_address,
+                hostname=status.hostname,
                 listening=status.listening,
                 error=status.error or status.pending,
                 exit_status=status.exit_status,

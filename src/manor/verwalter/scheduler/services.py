@@ -29,6 +29,7 @@ from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
+from manor.verwalter.scheduler.instance_names import with_instance_names
 from manor.verwalter.scheduler.pauses import with_pause
 from manor.volumes.stores import Succession
 
@@ -144,6 +145,8 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
     services |= _with_instance_ips(sticky, previous, _first_wins([numbers, previous_numbers]))
     reports = {name: host.instances for name, host in hosts.items()}
     for name, service in services.items():
+        if service.networks:
+            service = with_instance_names(name, service, previous.get(name), placed.get(name, {}), reports)
         allowed, awaits_availability = _allowed_pause(data, name)
         services[name] = with_pause(
             service, previous.get(name), allowed, reports, round_input.now, awaits_availability=awaits_availability
