@@ -16,10 +16,10 @@ from manor.deployment.plan import requests
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
-from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status
+from tests.cli.test_sandbox import config
 from tests.client.clock import virtual_clock
 from tests.client.responses import decoding, release_base
 from tests.compose.unbuilt_release import release_with
@@ -279,7 +279,7 @@ def test_a_revoked_port_is_awaited_until_nginx_has_closed_it():
     def get(path):
         return schedule if path == "/v1/schedule" else {"a": reports.pop(0), "b": node()}
 
-    sandboxes = {"a": Allowances(ports=((80, 443),)), "b": Allowances(ports=((80, 8000),))}
+    sandboxes = {name: config(f"allow-published-ports: [80-{last}]") for name, last in (("a", 443), ("b", 8000))}
     ingress_changes.wait_for_refusals(SimpleNamespace(get=get), "shop", sandboxes)
     assert not reports
 
