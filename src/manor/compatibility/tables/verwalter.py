@@ -99,7 +99,6 @@ CHANGES = Changes(
         "verwalter.api.log_access:PATTERNS": "http.read_limits:PATTERNS",
         "verwalter.api.logs:ReadingLogs": "LogHandlers",
         "verwalter.api.queries:Looking": "QueryHandlers",
-        "verwalter.certificates.pem:self_signed_placeholder": "compatibility.retired.unused.verwalter:self_signed_placeholder",
         "verwalter.ctl.actions:UPDATES": "compatibility.retired.action_writers:UPDATES",
         "verwalter.ctl.session:BadUsage": "client.options:BadUsage",
         "verwalter.ctl.session:TOKEN_BYTES_MAX": "client.options:TOKEN_BYTES_MAX",

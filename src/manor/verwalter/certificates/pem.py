@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import ssl
 import tempfile
+from datetime import UTC, datetime
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
@@ -21,6 +22,14 @@ class InvalidCertificate(ManorError):
 
 def generate_key() -> str:
     return _key_text(ec.generate_private_key(ec.SECP256R1()))
+
+
+def self_signed_placeholder() -> str:
+    """Return a key and a certificate that names no domain, so that no client trusts it."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=manor placeholder")
+    lifetime = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(name, name, key.public_key(), x509.random_serial_number(), *lifetime)
+    return _key_text(key) + builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def parse_certificate(chain: str, key: str) -> Certificate:
