@@ -4,7 +4,7 @@ import pytest
 
 from manor.delivery.project_section import MountRecord
 from manor.model.schedule_parts import Schedule
-from manor.volumes.path_volumes import deployed_mounts
+from manor.model.views.volumes import deployed_mounts
 from tests.verwalter.scheduler.simulated_cluster import after, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import deploy, disks, play  # noqa: F401 (fixtures)
 
