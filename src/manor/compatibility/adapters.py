@@ -118,12 +118,26 @@ class _RetiredMember:
 
     def __init__(self, place: str, retired: str) -> None:
         self._place = place
+        self._name = place.rpartition(".")[2]
         self._retired = retired
 
     def __get__(self, instance: object, owner: type) -> Any:
+        if self._name in getattr(instance, "__dict__", ()):
+            return vars(instance)[self._name]
         if instance is not None:
             _warn(f"manor.{self._place} is deprecated")
         return load(self._retired).__get__(instance, owner)
+
+    def __set__(self, instance: object, value: object) -> None:
+        """Call a property's setter. Any other member is shadowed, as a method would be."""
+        retired = load(self._retired)
+        if isinstance(retired, property) and retired.fset is not None:
+            retired.fset(instance, value)
+        else:
+            instance.__dict__[self._name] = value
+
+    def __delete__(self, instance: object) -> None:
+        del instance.__dict__[self._name]
 
 
 class _RenamedAttribute:
