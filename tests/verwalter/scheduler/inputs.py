@@ -1,5 +1,8 @@
 """Typed scheduler inputs from the partial documents that tests write."""
 
+import msgspec
+
+from manor.model.reports import NodeReport
 from manor.model.round_input import InputNode, RoundInput, salvage
 
 
@@ -8,4 +11,9 @@ def input_of(document):
 
 
 def members_of(nodes):
-    return {host: salvage({"state": "alive", **node}, InputNode) for host, node in nodes.items()}
+    """Return the nodes as a leader would list them: it takes a field that a report lacks for a sign of age."""
+    members = {}
+    for host, node in nodes.items():
+        report = msgspec.to_builtins(salvage(node.get("report"), NodeReport | None))
+        members[host] = salvage({"state": "alive", **node, "report": report}, InputNode)
+    return members

@@ -21,7 +21,7 @@ from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.merge import record_start
 from manor.volumes.pin import Arrival, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, begin_generation
-from tests.verwalter.scheduler.inputs import members_of
+from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, changes, release, settle, simulate, site
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy
 from tests.verwalter.scheduler.test_releases import disks as disks
@@ -52,7 +52,7 @@ class LeaderClock:
         document = self._input()
         now = document["now"] = self._play.now + self.ahead_ms
         reports = Reports()
-        reports.latest = {host: node.report for host, node in members_of(document["nodes"]).items()}
+        reports.latest = {host: node.report for host, node in input_of(document).nodes.items()}
         reports.move_times(self.ahead_ms)
         for host, report in msgspec.to_builtins(reports.latest).items():
             document["nodes"][host]["report"] = report
