@@ -7,11 +7,11 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 project = "manor"
 author = "the authors of manor"
-extensions = ["myst_parser", "_directives"]
+extensions = ["myst_parser", "_site"]
 source_suffix = {".md": "markdown"}
 exclude_patterns = ["_build"]
 myst_heading_anchors = 3
-myst_enable_extensions = ["deflist", "colon_fence"]
+myst_enable_extensions = ["attrs_inline"]
 html_theme = "furo"
 html_title = "manor"
 html_show_copyright = False

@@ -5,15 +5,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
-FILE = re.compile(r"^```\{code-block\} \w+\n:caption: (\S+)\n\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-INCLUDE = re.compile(r"^```\{literalinclude\} (\S+)\n:caption: (\S+)$", re.MULTILINE)
+FILE = re.compile(r"^\*\*`(\S+)`\*\*\n\n(?:<!--[^\n]+\n\n)?```\w+\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 BLOCK = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def write_files(text: str, directory: Path) -> None:
-    """Write each code block whose caption is a path. Included files are relative to the guides."""
-    included = [(path, (DOCS / "howto" / source).read_text()) for source, path in INCLUDE.findall(text)]
-    for path, content in (*FILE.findall(text), *included):
+    """Write each code block that stands below its path in bold."""
+    for path, content in FILE.findall(text):
         (directory / path).parent.mkdir(parents=True, exist_ok=True)
         (directory / path).write_text(content)
 

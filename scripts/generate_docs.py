@@ -1,0 +1,204 @@
+"""Refresh the generated parts of the pages in docs/: `make docs-generate`.
+
+The text is committed, so that each page reads whole as Markdown. A part lies between two comments, the first of which
+names a function of `GENERATORS` and its arguments:
+
+    <!-- generated: help manor deploy -->
+    <!-- end -->
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import io
+import os
+import pkgutil
+import re
+import shlex
+import sys
+import typing
+from collections.abc import Callable, Iterator
+from importlib.metadata import distribution
+from pathlib import Path
+from typing import Any, NamedTuple
+from unittest import mock
+
+import msgspec
+
+from manor.cli import SUBCOMMANDS
+from manor.compose.keys import ROWS, Treatment
+from manor.config.units import ParseIn, format_duration, parse_size
+
+DOCS = Path(__file__).parents[1] / "docs"
+PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n(.*?)^<!-- end -->$", re.MULTILINE | re.DOTALL)
+HELP_COLUMNS = 96
+# argparse's layout changes between Python versions, so the pages have that of the oldest supported one.
+CAN_FORMAT_HELP = sys.version_info[:2] == (3, 11)
+
+
+class Part(NamedTuple):
+    page: Path
+    text: str
+
+
+def command_help(part: Part, program: str, command: str | None = None) -> str:
+    """Return a program's help, or that of a command of `manor` and its subcommands."""
+    if not CAN_FORMAT_HELP:
+        return part.text
+    if command is None:
+        return _help_block(program)
+    blocks = [f"### `{program} {command}`", _help_block(program, command)]
+    main = pkgutil.resolve_name(SUBCOMMANDS[command][0])
+    for subcommand in getattr(main, "subcommands", ()):
+        blocks += [f"#### `{program} {command} {subcommand.name}`", _help_block(program, command, subcommand.name)]
+    return "\n\n".join(blocks)
+
+
+def _help_block(program: str, *words: str) -> str:
+    main = distribution("manor").entry_points[program].load()
+    with (
+        mock.patch.dict(os.environ, COLUMNS=str(HELP_COLUMNS)),
+        contextlib.redirect_stdout(io.StringIO()) as output,
+        contextlib.suppress(SystemExit),
+    ):
+        main([*words, "--help"])
+    if not output.getvalue():
+        raise ValueError(f"`{shlex.join([program, *words])} --help` printed nothing")
+    return _code_block("text", output.getvalue())
+
+
+def compose_keys(_part: Part, *treatments: str) -> str:
+    """Return a table of the Compose keys with these treatments."""
+    wanted = [Treatment[name] for name in treatments]
+    table = ["| Key | In manor |", "|---|---|"]
+    for row in ROWS:
+        if row.treatment in wanted:
+            keys = ", ".join(f"`{key}`" for key in row.keys.split())
+            note = " (not in `manor up`)" if row.treatment is Treatment.CLUSTER_ONLY else ""
+            table.append(f"| {keys} | {row.text}{note} |")
+    return "\n".join(table)
+
+
+def included_file(part: Part, path: str, start: str = "", end: str | None = None) -> str:
+    """Return a file as a code block, from the text `start` until before the text `end`."""
+    file = part.page.parent / path
+    text = file.read_text()
+    text = text[text.index(start) :]
+    if end is not None:
+        text = text[: text.index(end)]
+    return _code_block(file.suffix.removeprefix("."), text)
+
+
+def _code_block(language: str, text: str) -> str:
+    return f"```{language}\n{text.rstrip()}\n```"
+
+
+def page_list(part: Part, caption: str, *names: str) -> str:
+    """Return links to pages, by their titles. Sphinx takes its navigation from these lists."""
+    lines = [f"**{caption}**", ""] if caption else []
+    for name in names:
+        title = (part.page.parent / f"{name}.md").read_text().partition("\n")[0].removeprefix("# ")
+        lines.append(f"- [{title}]({name}.md)")
+    return "\n".join(lines)
+
+
+def option_defaults(part: Part, struct: str) -> str:
+    """Fill in the defaults of a table that describes every option of a config struct.
+
+    The other columns are written by hand, and so is a default in italics.
+    """
+    defaults = dict(_declared_options(pkgutil.resolve_name(struct)))
+    header, rule, *rows = part.text.splitlines()
+    table = [header, rule]
+    described: list[str] = []
+    for row in rows:
+        _, label, default, description = row.split("|", 3)
+        names = re.findall("`(.+?)`", label)
+        if unknown := [name for name in names if name not in defaults]:
+            raise ValueError(f"{struct} has no option {', '.join(unknown)}")
+        described += names
+        if not default.strip().startswith("*"):
+            default = f" {_default_cell([defaults[name] for name in names])} "
+        table.append(f"|{label}|{default}|{description}")
+    if missing := [option for option in defaults if not any(_overlap(option, name) for name in described)]:
+        raise ValueError(f"no row describes {', '.join(missing)} of {struct}")
+    return "\n".join(table)
+
+
+def _overlap(first: str, second: str) -> bool:
+    """Return whether two dotted names are equal, or one is a section that contains the other."""
+    return f"{first}.".startswith(f"{second}.") or second.startswith(f"{first}.")
+
+
+def _default_cell(defaults: list[str]) -> str:
+    shown = defaults[:1] if len(set(defaults)) == 1 else defaults
+    return ", ".join(default if default in ("none", "required") else f"`{default}`" for default in shown)
+
+
+def _declared_options(struct: type[msgspec.Struct], prefix: str = "") -> Iterator[tuple[str, str]]:
+    """Yield the name and default of each option, and of those below it, as they are written in a file."""
+    types = typing.get_type_hints(struct, include_extras=True)
+    for field in msgspec.structs.fields(struct):
+        name = prefix + field.encode_name.replace("_", "-")
+        default = field.default if field.default is not msgspec.NODEFAULT else None
+        if isinstance(default, msgspec.Struct) and type(default) is types[field.name]:
+            yield name, "none"
+            yield from _declared_options(type(default), f"{name}.")
+        else:
+            yield name, "required" if field.required else _format_default(default, types[field.name])
+
+
+def _format_default(value: Any, annotation: Any) -> str:
+    parsers = getattr(annotation, "__metadata__", ())
+    if value is None or value in ("", (), {}):
+        return "none"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, float) and any(isinstance(parser, ParseIn) for parser in parsers):
+        return format_duration(value)
+    if isinstance(value, int) and any(getattr(parser, "function", None) is parse_size for parser in parsers):
+        return functools.reduce(_in_larger_unit, ("Ki", "Mi", "Gi"), str(value))
+    if isinstance(value, tuple):
+        return f"[{', '.join(map(str, value))}]"
+    return f"{value:g}" if isinstance(value, float) else str(value)
+
+
+def _in_larger_unit(size: str, unit: str) -> str:
+    """Turn `1024Ki` into `1Mi`."""
+    number = int(size.rstrip("KMGi"))
+    return f"{number // 1024}{unit}" if number % 1024 == 0 else size
+
+
+GENERATORS: dict[str, Callable[..., str]] = {
+    "compose-keys": compose_keys,
+    "defaults": option_defaults,
+    "file": included_file,
+    "help": command_help,
+    "pages": page_list,
+}
+
+
+def generate(page: Path) -> str:
+    """Return the page with its generated parts brought up to date."""
+
+    def refresh(match: re.Match[str]) -> str:
+        kind, *arguments = shlex.split(match[1])
+        text = GENERATORS[kind](Part(page, match[2].strip()), *arguments)
+        return f"<!-- generated: {match[1]} -->\n\n{text}\n\n<!-- end -->"
+
+    return PART.sub(refresh, page.read_text())
+
+
+def main() -> None:
+    if not CAN_FORMAT_HELP:
+        print("the commands' help stays as it is, because only Python 3.11 regenerates it", file=sys.stderr)
+    for page in sorted(DOCS.rglob("*.md")):
+        text = generate(page)
+        if text != page.read_text():
+            page.write_text(text)
+            print(f"updated {page.relative_to(DOCS.parent)}")
+
+
+if __name__ == "__main__":
+    main()
