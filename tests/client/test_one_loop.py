@@ -15,7 +15,6 @@ MAY_SLEEP = {
     "administration.py": "gives the loop its own pauses",
     "spread.py": "gives the loop its own pauses",
     "receiver.py": "runs on a node, and tells live uploads from abandoned ones",
-    "rollout.py": "a released class in `compatibility/`",
     "logs.py": "follows output until Ctrl-C",
     "status.py": "refreshes the screen until Ctrl-C",
     "local.py": "follows the output of a project on this machine",

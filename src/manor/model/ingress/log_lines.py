@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Collection, Iterator, Sequence
+from random import Random
 from typing import Final, NamedTuple
 
 CLIENT_LEFT: Final = b"499"
@@ -47,7 +47,7 @@ def sample_requests(
     """
     positions: Sequence[int] = range(len(heads))
     if len(heads) > _SAMPLE_SIZE:
-        chosen = set(random.Random(texts[0]).sample(positions, _SAMPLE_SIZE))
+        chosen = set(Random(texts[0]).sample(positions, _SAMPLE_SIZE))
         if wanted_heads:
             visits = [tuple(text.split(b" ", 4)[1:4]) for text in texts]
             wanted = {visit for head, visit in zip(heads, visits, strict=True) if head in wanted_heads}
