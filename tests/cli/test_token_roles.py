@@ -74,6 +74,7 @@ WITHOUT_A_LINE = {
     " volumes promote, volumes wait, volumes cancel, node start-services",
     "need `--delete-volumes`; see test_volume_deletion.py": "volumes remove",
     "use cantal or an upload channel; see test_access_matrix.py": "alerts list, alerts test, push",
+    "need a running update; see the test below": "proceed",
     "only pass on the token, or read a public key": "login, pages, encrypt",
 }
 
@@ -175,6 +176,13 @@ def test_a_command_needs_exactly_its_role(guard, words, roles, projects):
         else:
             shop.manor(words, int(words in FINDS_NO_STORAGE))
             assert bool(shop.cluster.changes) == (lowest in ("operator", "deployer"))
+
+
+def test_proceed_needs_an_operator(guard):
+    guard.identity = Identity("carol", "viewer", ("shop",))
+    assert "this needs a token" in guard.project.manor("proceed", NOT_AUTHORISED)
+    guard.identity = Identity("carol", "operator", ("shop",))
+    assert "no update is running" in guard.project.manor("proceed", 1)
 
 
 def is_run(command):

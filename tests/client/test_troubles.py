@@ -307,6 +307,7 @@ WITHOUT_A_ROW = {
     "need no cluster": "init, up, config, package, demo, completion",
     "neither wait for the cluster nor change it": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor,"
     " encrypt, node list, backup list, sandbox list, sandbox show",
+    "send one action and wait for nothing; see test_proceed.py": "proceed",
     "work over SSH without a leader; tests/provision has their troubles": "setup, login, token, key, alerts,"
     " backup enable, backup disable",
     "need Ceph, or nodes that receive images; tests/storage and tests/delivery have their troubles": "storage, push",
@@ -434,7 +435,7 @@ OF_A_SERVICE = {
     "tunnel": "app:80",
     "maintenance": "on app",
 }
-OF_A_PROJECT = OF_A_SERVICE | dict.fromkeys(("rollback", "releases"), "")
+OF_A_PROJECT = OF_A_SERVICE | dict.fromkeys(("rollback", "releases", "proceed"), "")
 
 
 @pytest.mark.parametrize("command", OF_A_PROJECT)

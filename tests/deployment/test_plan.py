@@ -71,6 +71,7 @@ CASES = {
 WITHOUT_A_PLAN = {
     "leave the cluster's instances as they are": "init up config releases maintenance ps logs exec top cp tunnel pages"
     " status alerts doctor login token key certificate sandbox push encrypt package demo completion",
+    "continue an update that `manor deploy` has planned": "proceed",
     "act on nodes": "setup node storage",
     "only remove a whole project": "down remove wait",
     "deploy through `manor deploy`, or start dependencies as declared": "run",

@@ -27,6 +27,8 @@ function projectCommand(action: OnRole): string[] | null {
       return action.daemon === undefined ? manor("restart") : manor("restart", action.daemon)
     case "rollback":
       return manor("rollback", action.version)
+    case "proceed":
+      return manor("proceed")
     case "revert":
       return manor("rollback")
     default:
