@@ -1,4 +1,20 @@
-"""Which steps are possible in the current state, and how likely each is."""
+"""Which steps are possible in the current state, and how likely each is.
+
+Besides the ordinary commands, there are these steps:
+
+- deployments: `start-first`; a clean clone, one without `.env` or a variable, or after a local run; renames of a
+  project, service, volume or directory, and rollbacks across them.
+- backups: a tight retention; a second cluster on the repository; a restore across a migration; a move and a save while
+  Redis cannot save.
+- disasters: a laptop is lost, or a majority, or everything; on a new cluster, each project is restored and deployed in
+  either order.
+- partitions: a node loses the cluster but not its clients, and its volume goes elsewhere, or that restore fails; it
+  reboots like that, or refuses SSH and backs up its stale copy.
+- power losses: a node boots without its data disk, without a leader, or after its database was stopped; a client dies
+  with a lock.
+- failures: a node is killed or reinstalled; 12 % of the commands get `kill -9`, and are repeated unless they rotate a
+  key.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable

@@ -7,4 +7,15 @@ init.c                manor-init, PID 1 of every container
 terminal.py           job control on a terminal shared with the caller
 seccomp.py            compiles and caches seccomp profiles
 seccomp_allowlist.py  the default seccomp profile
+
+Pitfalls:
+
+- bubblewrap could reap an init that exits immediately, so the launcher stops bubblewrap before it inspects init.
+- A killed launcher leaves its container behind. lithos finds it by its record; vagga's container exits when a pipe
+  closes.
+- A terminal is shared, not relayed. init reports Ctrl-Z through a pipe, because a signal cannot reach a caller with
+  another uid.
+- seccomp filters are compiled once by libseccomp and cached by digest. The default filter omits the x32 ABI.
+- The kernel merges pending standard signals, so `kill 1` inside a container could swallow the stop signal. lithos
+  therefore sends init a real-time signal, which is queued.
 """

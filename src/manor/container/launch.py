@@ -7,6 +7,9 @@ mount point's path with the host visible, so mounts go to numbered directories i
 into place after the pivot. For a plan with `set_id`, `manor-init --before` takes the place of bubblewrap.
 
 vagga's warm start imports this module, so it may import only cheap modules.
+
+To find the remains of a bubblewrap that was killed early, the launcher looks for processes that still hold the
+container's pipe.
 """
 
 from __future__ import annotations

@@ -3,4 +3,8 @@
 Start with `manifest.py`, which defines an image. `client/push.py` uploads one, and `client/spread.py` follows it to
 the other nodes. `receiver.py` and `objects.py` verify and install it. `releases.py` stores the release, which is
 published last.
+
+A node calls `syncfs` instead of `fsync` per file, which would take tens of seconds for a typical image and could stall
+a leader. Uploads by rsync are copied before they are verified: an account that can write to the staging directory could
+otherwise keep a file open and change it later, in every image that shares it.
 """

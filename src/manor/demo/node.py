@@ -5,7 +5,11 @@ failure.
 
 The kernel is shared with the host. So the node has a private `/dev`, `/sys` and most of `/proc/sys` are read-only, and
 PID 1 lacks the capabilities to set clocks, load modules or access hardware. This prevents accidents; it is not a
-security boundary. docs/internals/demo.md explains the second `proc` mount and the cgroup mounts.
+security boundary.
+
+Units that would change the host are masked. A second, uncovered `proc` is mounted where only root can see it; without
+one, the kernel refuses to mount `proc` in a user namespace. cgroups are remounted in the node's cgroup namespace, so
+that containers of the same name on two nodes do not share a cgroup.
 """
 
 from __future__ import annotations

@@ -16,4 +16,10 @@ packet_tap.py                    copies of the packets that begin an HTTP stream
 sd_notify.py                     notifications to systemd
 threads.py                       interpreter setup for threaded programs
 syscalls.py, polyfills.py        libc through ctypes; functions that some Python builds lack
+
+A tree is removed by moving non-empty directories up beside its root. A container cannot crash its supervisor by leaving
+a tree 20,000 directories deep.
+
+A threaded program calls `preload_msgspec_types` first: two threads that decode a type for the first time at once crash
+the process.
 """

@@ -1,6 +1,9 @@
 """Call manor on a node, as root over SSH. `cli/node_calls.py` is the other end.
 
 A call is one SSH session and one start of Python, on a node of any release: `shell/call.sh` chooses the program there.
+
+A call without a stream raises `RootRefused` if the login shell printed its marker but the root shell did not, and
+`NodeTooOld` for exit status 64. Any other failure is a `RemoteFailed` with the last line of standard error.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Prove that nodes work, by running lithos' self-test on them in step.
 
 lock and describe -> plan -> start a container on each -> probe each other -> hang up, which removes it all
+
+Nodes are tested in groups of up to five. Each starts its container through lithos' `instance/start.py`, under the
+supervisor's AppArmor profile. The test's services are merged into the node's service map
+(`network/temporary_services.py`), so they use the real table and tunnel. The end of the input removes everything; if
+the process is killed, a watchdog does. Timeouts grow with the nodes' load.
 """
 
 from __future__ import annotations

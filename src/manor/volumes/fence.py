@@ -4,6 +4,9 @@ It names the last generation of the volume on this node, and holds until the sch
 happens when the volume comes back, or when the node rejoins and still has it (`lift_fences` in `policy/copies.py`).
 It also ends once every command that has set it has failed, and has withdrawn.
 Fences are stored beside the files that start services, because the volume's own disk may have failed.
+
+A killed command needs no cleanup. The leader lifts its fence once no operation is under way, by raising the
+generation, which also fails any operation that was planned on the fenced one.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Whole listings of containers of a real Debian image, reduced to what holds for any version of it on any machine.
 
 A file is compared with the image's own archive and a limit with the node's, and only the deviations are kept.
+
+A path that the image lacks has all its fields, and its time is `fixed` if the project set it, else `other`. A limit is
+`the node's` if a plain systemd service there has the same. For mounts below /proc and /sys, a listing has the sensitive
+paths that are not covered, and whether cgroups are writable.
 """
 
 import contextlib

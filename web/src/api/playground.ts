@@ -1,12 +1,15 @@
-/** The API of the demo's playground; see `docs/internals/demo.md`. */
+/** The API of the demo's playground. Times are in milliseconds. */
 import { post, read, request, type Resource } from "./http.ts"
 
 export type Playground = {
   now: number
   site: string
   book: boolean
+  /** `side` is that of a network partition. */
   nodes: { name: string; state: "running" | "starting" | "off"; side: number }[]
+  /** Requests per second, and their median latency. */
   load: { wanted: number; done: number; failed: number; latency: number | null; failed_total: number }
+  /** The buttons in order. The UI knows none by name. */
   actions: {
     name: string
     title: string
@@ -20,9 +23,12 @@ export type Playground = {
 export type PlaygroundEvent = {
   number: number
   at: number
+  /** Null if no button caused it. */
   action: string | null
   text: string
+  /** The time since the button was pressed. */
   after: number | null
+  /** Only the last event of an action is not `running`. */
   state: "running" | "done" | "failed"
 }
 
@@ -30,7 +36,7 @@ export const playground = () => read<Playground>("the playground", "/playground/
 
 const EVENTS_KEPT = 500
 
-/** All events since the page was opened, and the last ones before. */
+/** All events since the page was opened, and the last ones before. A response has up to 200, oldest first. */
 export const events = (): Resource<PlaygroundEvent[]> => ({
   key: "playground events",
   label: "events",
@@ -44,6 +50,7 @@ export const events = (): Resource<PlaygroundEvent[]> => ({
   },
 })
 
+/** Gets 202 with the action's first event, 404 if it is unknown, or 409 with an `error` if it is not possible now. */
 export const press = (name: string) => post<{ event: number }>(`/playground/actions/${encodeURIComponent(name)}`, {})
 
 /** Whether this is the demo. */

@@ -4,6 +4,10 @@ Each shipped directory has an extended attribute with short digests of its shipp
 carry it, and the service sees no extra file. A container can change it, which affects only that volume's updates.
 
 A tracked file has an attribute with a digest of what was shipped, so that a copy also knows that it is unchanged.
+
+A listed entry that is missing was deleted by the service. In a directory with over 750 shipped entries, so was every
+entry that is missing when the volume arrives. Content without the attribute, such as a backup by an older release, gets
+all missing files.
 """
 
 from __future__ import annotations

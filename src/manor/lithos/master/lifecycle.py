@@ -1,4 +1,8 @@
-"""Startup and shutdown of the master process: locking, reading the config, finding containers to adopt, cleanup."""
+"""Startup and shutdown of the master process: locking, reading the config, finding containers to adopt, cleanup.
+
+The notify directory is mounted into containers, not the socket, so that a new master can replace the socket.
+`master.pid` is unreadable to other users, who could otherwise lock it and keep a master from starting.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The master's signals. They are blocked in every thread for the life of the process, and read from a descriptor.
 
 A signal that arrives after the event loop has stopped reading stays pending for the re-executed master.
+
+Handlers would have to be removed before the re-execution, and a signal could be lost in between.
 """
 
 from __future__ import annotations

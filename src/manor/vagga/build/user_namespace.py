@@ -2,6 +2,9 @@
 
 There it can mount overlays, write files with any of the container's ids and start the image's programs. The process
 dies with vagga, and its mounts with it. It calls back to its parent for work that needs the user's own credentials.
+
+Commands need no such process: `manor-init --before` creates the same namespaces and executes bubblewrap. That avoids
+bubblewrap's own user namespace handshake, which leaves a process waiting if it is killed early.
 """
 
 from __future__ import annotations

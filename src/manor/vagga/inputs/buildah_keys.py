@@ -5,6 +5,10 @@ For COPY and ADD it has just the destination and a digest of the files (`getCrea
 
 What it omits is hashed into the name of a variable, which is put into the compared text. The variable is never set,
 so it expands to nothing: the image and the environment of RUN stay the same, and the build needs no extra step.
+
+Of two steps with the same key buildah can take the older, so a forced build first deletes all steps of its Dockerfile.
+A `rebuild` text is part of the keys instead, and stays so after the option is removed. Docker gets `--no-cache` until
+it has built the container with that text.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The files of a mounted stage are not known before the build, so the key covers all that the stage is built from.
 A download is not known either, so a stage that may have one is built first, and its id completes the key.
+
+After a base image's `ONBUILD`, the key covers all inputs of the build.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Requests of the OCI distribution specification that skopeo cannot make. Callers turn to skopeo if one fails."""
+"""Requests of the OCI distribution specification that skopeo cannot make. Callers turn to skopeo if one fails.
+
+There are two, which use skopeo's mirrors and logins: a `HEAD` that shows a tag has not moved, and the pull of an image
+that it refuses for its form, such as a Docker manifest with zstd layers. Nothing is pulled for which the user's policy
+requires a signature.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 Each role is checked after every new schedule and every change of templates or machine facts. It is skipped if its
 inputs are unchanged, and no command runs if its output is. While a role is busy, only the newest schedule is queued for
 it; a role that hangs or fails blocks no other.
+
+A role is marked as unknown in `deployed.json` while it renders, so the next daemon repeats it. A node that returns
+renders nothing until the leader has its report and has placed its instances again. It would otherwise stop its
+databases, only to restart them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """The leader's scheduling loop: when to run the scheduler, with which input, and publishing its result.
 
 event --RoundTimes--> input --Runner--> result --validate, hash--> envelope --Node--> all nodes
+
+Rounds take at most a third of the time, but may run back to back for about a second. An action ends the pause
+after 2 s. Slow metric queries are repeated less often.
 """
 
 from __future__ import annotations
