@@ -3,9 +3,11 @@
 import msgspec
 import pytest
 
+from manor.model.responses import NodeMode
+from manor.model.round_input import InputNode
 from manor.model.schedule import Envelope
 from manor.model.schedule_parts import Schedule
-from manor.model.views.listings import describe_roles, list_instances
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.model.views.volumes import users_of
 from manor.verwalter.decoded_schedule import decode_schedule
 
@@ -57,3 +59,17 @@ def test_the_daemon_decodes_a_part_once_for_each_schedule():
     assert decode_schedule(first).state_of("shop") is decode_schedule(first).state_of("shop")
     assert decode_schedule(second).state_of("shop").version == "v2"
     assert not decode_schedule(None)
+
+
+@pytest.mark.parametrize(
+    ("stored", "shown"),
+    [
+        ({"mode": "drain", "ts": 5, "until_ts": 9}, NodeMode(mode="drain", since=5, until=9)),
+        ({"mode": "maintenance"}, NodeMode(mode="maintenance")),
+        ({"mode": "cordon", "ts": 5}, NodeMode(mode="cordon", since=5)),
+        (None, NodeMode(mode="active")),
+    ],
+)
+def test_a_node_shows_the_mode_that_a_custom_or_newer_scheduler_stored(stored, shown):
+    nodes = describe_nodes({"a": InputNode(state="alive")}, with_state(_cluster={"modes": {"a": stored}}))
+    assert nodes["a"].mode == shown

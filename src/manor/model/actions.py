@@ -48,7 +48,8 @@ def read_result(response: object) -> ActionResult | None:
     """Read a scheduler's response. Return None if a custom scheduler has neither accepted nor refused the action."""
     if not isinstance(response, dict) or "ok" not in response:
         return None
-    return convert_leniently({**response, "ok": bool(response["ok"])}, ActionResult)
+    texts = {key: str(response[key]) for key in ("message", "error") if response.get(key) is not None}
+    return convert_leniently({**response, **texts, "ok": bool(response["ok"])}, ActionResult)
 
 
 class VersionChange(Action, frozen=True, kw_only=True):

@@ -23,7 +23,7 @@ from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_pro
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.documents import convert_leniently
 from manor.model.ingress.routes import Route, scheduled_routes
-from manor.model.responses import RoleInfo
+from manor.model.responses import NodeMode, RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
 from manor.model.schedule import COUNT_MAX, found_at
 from manor.volumes.operation import Operation
@@ -221,6 +221,11 @@ class Schedule(_Document):
             for role in self._table("nodes", host, "roles"):
                 hosts[role].append(host)
         return dict(hosts)
+
+    def mode_of(self, host: str) -> NodeMode:
+        """Return a node's mode, even one that only a newer or custom scheduler knows."""
+        stored = self._table("state", "_cluster", "modes", host)
+        return convert_leniently({**stored, "since": stored.get("ts"), "until": stored.get("until_ts")}, NodeMode)
 
     def version_on(self, host: str, role: str, process: str) -> str | None:
         """Return the version of one lithos entry, if it names one."""

@@ -63,3 +63,8 @@ def test_a_refusal_names_the_mistake(fields, error):
 )
 def test_a_custom_scheduler_may_respond_with_anything(response, result):
     assert read_result(response) == result
+
+
+def test_the_reason_of_a_custom_scheduler_need_not_be_a_string():
+    assert read_result({"ok": False, "error": {"code": 7}}) == ActionResult(ok=False, error="{'code': 7}")
+    assert read_result({"ok": True, "message": 7, "error": None}) == ActionResult(message="7")

@@ -228,8 +228,7 @@ def _drained(snapshot: HealthSnapshot) -> Iterator[Problem]:
     overdue = {}
     for host in _in_state(snapshot, "alive"):
         mode = snapshot.nodes[host].mode
-        stored = snapshot.scheduled.cluster.modes.get(host)
-        since = None if stored is None else stored.ts
+        since = snapshot.scheduled.mode_of(host).since
         is_open_ended = mode.mode == "drain" or (mode.mode == "maintenance" and mode.until is None)
         if is_open_ended and since is not None and snapshot.now - since >= DRAINED_MS:
             overdue[host] = since

@@ -11,17 +11,7 @@ from msgspec.structs import asdict, replace
 
 from manor.model import role_state
 from manor.model.reports import Instance, Job, NodeReport, cannot_start
-from manor.model.responses import (
-    CrashLoop,
-    InstanceInfo,
-    InstanceState,
-    JobInfo,
-    JobRun,
-    NodeInfo,
-    NodeMode,
-    RoleInfo,
-    Update,
-)
+from manor.model.responses import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, RoleInfo, Update
 from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
 
@@ -44,11 +34,7 @@ def describe_nodes(
         if (report := member.report) is not None:
             wanted = NodeReport(**{name: value for name, value in asdict(report).items() if name not in without})
             node = replace(node, report=wanted, errors=wanted.errors, instances=len(report.instances or ()))
-        if (mode := schedule.cluster.modes.get(host)) is not None:
-            node = replace(
-                node, mode=NodeMode(mode=mode.mode, since=mode.ts, until=mode.until_ts, drained=mode.drained)
-            )
-        nodes[host] = node
+        nodes[host] = replace(node, mode=schedule.mode_of(host))
     return nodes
 
 
