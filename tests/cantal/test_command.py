@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from manor.cantal.cli_client import format_series, table
-from manor.cli.clusters import Cluster, ClusterFile, Host
+from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.trust.tokens import make_token
 from tests.cantal.agent_runner import DEADLINE_S, WITH_CONTAINERS, Agent, introduce, own_network_namespace, running
 from tests.ports import free_port

@@ -10,7 +10,7 @@ from manor.cli.project import ProjectSelection
 from manor.cli.projects import run
 from manor.cli.runner import Context
 from manor.cli.services import exec
-from manor.deployment.services import ClusterView
+from manor.client.snapshot import ClusterView
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from tests.cli.test_commands import nodes, schedule

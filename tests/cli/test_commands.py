@@ -14,12 +14,12 @@ import yaml
 from manor import cli
 from manor.cli.project import ProjectSelection
 from manor.cli.services import cp
+from manor.client.snapshot import ClusterView
 from manor.compose.local.background import BackgroundRun, LocalService, RunState
 from manor.compose.records import recorded_external_volumes
 from manor.config.errors import ManorError
 from manor.deployment.plan.review import check_manual_counts
 from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
-from manor.deployment.services import ClusterView
 from manor.http.client import Refused
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes

@@ -7,9 +7,9 @@ import pytest
 
 from manor import cli
 from manor.cli import project
-from manor.cli.clusters import Cluster, ClusterFile, Host, NoCluster
 from manor.cli.default_cluster import default_cluster
 from manor.http.client import Client, NoConnection
+from manor.provision.clusters import Cluster, ClusterFile, Host, NoCluster
 from tests.client.responses import decoding_method
 
 

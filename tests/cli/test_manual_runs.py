@@ -8,9 +8,9 @@ import pytest
 from manor.cli.nodes.removal import NodeRemoval
 from manor.cli.projects import kill, run, scale
 from manor.cli.services import run_containers
+from manor.client.snapshot import ClusterView
 from manor.delivery.progress import LinesDisplay
 from manor.deployment.plan.steps import Plan
-from manor.deployment.services import ClusterView
 from manor.provision.clusters import Host
 from tests.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input

@@ -6,7 +6,7 @@ import pytest
 
 from manor.cli.projects import restart
 from manor.config.errors import ManorError
-from manor.deployment.services import ServiceStatus
+from manor.model.views.services import ServiceStatus
 
 SERVICES = {
     "db": {"state": "running", "instances": [SimpleNamespace(node="a")]},

@@ -4,9 +4,9 @@ import copy
 
 import msgspec
 
+from manor.client.snapshot import ClusterView
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
-from manor.deployment.services import ClusterView
 from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import NodeInfo, NodeOffer

@@ -7,7 +7,7 @@ import msgspec
 from manor import cli
 from manor.cli.runner import Context
 from manor.client import wait
-from manor.deployment.services import ClusterView
+from manor.client.snapshot import ClusterView
 from manor.features import Feature
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule

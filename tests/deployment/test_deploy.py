@@ -17,7 +17,6 @@ import msgspec
 import pytest
 
 from manor.cli import project
-from manor.cli.clusters import Cluster, ClusterFile
 from manor.cli.projects import deploy
 from manor.client.conditions.rollout_status import Progress, summarize
 from manor.client.connection import Connection
@@ -39,6 +38,7 @@ from manor.http.client import Client, Refused
 from manor.model.output_page import OutputPage
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Problem, Problems, RoleInfo, Status
+from manor.provision.clusters import Cluster, ClusterFile
 from tests.client.clock import virtual_clock
 from tests.client.responses import decoding, decoding_method, release_base
 from tests.compose.unbuilt_release import release_with

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from manor.cli.runner import Context
+from manor.client.snapshot import ClusterView
 from manor.deployment import change
 from manor.deployment.execute import verifier
-from manor.deployment.services import ClusterView
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from tests.deployment.test_plan import COMMANDS, kind, project  # noqa: F401

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from manor.deployment.services import ClusterView
+from manor.client.snapshot import ClusterView
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle, simulate, site

@@ -16,14 +16,13 @@ import pytest
 import yaml
 from pyrage import x25519
 
-from manor.cli import clusters
-from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.cli.nodes import membership
 from manor.cli.nodes.setup import main
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import NoConnection
-from manor.provision import node_config, on_node, packages, preflight, setup
+from manor.provision import clusters, node_config, on_node, packages, preflight, setup
+from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.node_state import NodeState
 from manor.provision.packages import Package
 from manor.provision.remote import RemoteFailed

@@ -2,9 +2,9 @@
 
 import pytest
 
-from manor.cli.clusters import WireguardPeer
 from manor.provision.errors import SetupFailed
 from manor.provision.wireguard import assign_addresses
+from manor.provision.wireguard_peer import WireguardPeer
 
 KNOWN = {"b": WireguardPeer(address="10.212.0.2", public_key="", endpoint="")}
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cantal.alerting.announcements import Announcement, AnnouncementLog
-from manor.cli import clusters
 from manor.cli.nodes import status
 from manor.cli.runner import Command
 from manor.client.problems import fetch_problems
@@ -22,6 +21,7 @@ from manor.model.reports import Instance
 from manor.model.responses import RoleInfo
 from manor.model.schedule import Envelope, hash_of
 from manor.model.stored_backups import backup_name, corrected_times
+from manor.provision import clusters
 from manor.trust.keys import generate_key
 from manor.verwalter.backup_files import expire_files
 from manor.verwalter.election.peer_clocks import PeerClocks

@@ -172,8 +172,8 @@ def _help() -> str:
 def cantal() -> int:
     """Entry point of `cantal`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cantal.command import main
-    from manor.cli.clusters import CANTAL_PORT
     from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
+    from manor.ports import CANTAL_PORT
 
     return main(reach=lambda name: choose_cluster(name).any_agent(CANTAL_PORT), default_cluster=default_cluster)

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.cli.clusters import DEFAULT, THIS_MACHINE, Cluster, kept
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule
+from manor.provision.clusters import DEFAULT, Cluster, kept
+from manor.provision.remote import THIS_MACHINE
 
 if TYPE_CHECKING:
     from manor.compose.local.background import BackgroundRun

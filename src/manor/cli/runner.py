@@ -23,11 +23,11 @@ from manor.config.errors import ManorError, NotFound
 from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
-    from manor.cli.clusters import Cluster
     from manor.cli.project import ProjectSelection
     from manor.client.connection import Connection
     from manor.delivery.progress import Display
     from manor.http.client import Client
+    from manor.provision.clusters import Cluster
 
 FAILED: Final = 1
 USAGE: Final = 2

@@ -31,8 +31,7 @@ from manor.compose.spec import Mount
 from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.model.allowances import Allowances
 from manor.volumes.engines import RABBITMQ, servers_in
-from manor.volumes.path_volumes import volume_for as volume_for
-from manor.volumes.path_volumes import volume_names
+from manor.volumes.path_volumes import volume_for, volume_names
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
 SECRET_NAME: Final = re.compile(r"(^|\.)env($|\.)|\.(key|pem)$")

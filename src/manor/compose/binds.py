@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source, volume_for
+from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source
 from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
 from manor.compose.mount_notices import setting_for
@@ -21,9 +21,9 @@ from manor.compose.source_trees import image_has_files, is_source_tree
 from manor.compose.spec import Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.delivery.project_section import DATA, FILES
-from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY as CONTENT_DIRECTORY
-from manor.lithos.formats.tracked_files import TRACKED_SUFFIX, format_tracked
+from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_SUFFIX, format_tracked
 from manor.model.allowances import Allowances
+from manor.volumes.path_volumes import volume_for
 
 EMPTY_DIRECTORY: Final = "/.manor/empty"
 TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.cantal.query_client import PeersAnswer
-from manor.cli.clusters import CANTAL_PORT, SSH_VARIABLE, VERWALTER_PORT, home
 from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.demo import load_generator
@@ -29,6 +28,8 @@ from manor.model.actions import Action
 from manor.model.responses import RoleInfo, Status
 from manor.packaging import deb
 from manor.packaging.sources import GENERATED, SHARE, walk
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.provision.clusters import SSH_VARIABLE, home
 
 EXAMPLE: Final = SHARE / "examples/django"
 COMMANDS: Final = Path(sys.executable).parent

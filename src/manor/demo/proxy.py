@@ -19,11 +19,11 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from manor.cli.clusters import VERWALTER_PORT
 from manor.demo.example_site import GuestBook
 from manor.demo.load_generator import BALANCER_PORT
 from manor.demo.playground import DOCUMENTATION, NotPossible, Playground
 from manor.kernel import namespaces
+from manor.ports import VERWALTER_PORT
 
 CONNECT_WITHIN_S: Final = 1.5
 ANSWER_WITHIN_S: Final = 60.0

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from manor.client.snapshot import ClusterView as ClusterView
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError, NotFound
 from manor.model.schedule_parts import Schedule
-from manor.model.views.services import NotDeployed as NotDeployed
-from manor.model.views.services import ServiceStatus as ServiceStatus
-from manor.model.views.services import manual_counts as manual_counts
+from manor.model.views.services import NotDeployed, ServiceStatus
 
 
 def pick_services(services: Mapping[str, ServiceStatus], names: list[str], project: str) -> list[ServiceStatus]:

@@ -9,10 +9,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
-from manor.client.snapshot import fetch_schedule
+from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.deployment.known_databases import follow_data
 from manor.deployment.queries import fetch_release_file
-from manor.deployment.services import ClusterView
 from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo

@@ -29,10 +29,7 @@ from manor.model.verdict import Counts, Verdict
 from manor.model.versions import version_key
 from manor.volumes.merge import merge_operations, merge_pins
 from manor.volumes.operation import Operation
-from manor.volumes.pin import State
-from manor.volumes.pin import StoredBackup as StoredBackup
-from manor.volumes.pin import VolumeLock as VolumeLock
-from manor.volumes.pin import VolumePin as VolumePin
+from manor.volumes.pin import State, VolumePin
 from manor.volumes.stores import Store
 
 # daemon -> slot -> host name -> instances

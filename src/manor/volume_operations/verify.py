@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.execute.verifier import verify_services
-from manor.deployment.services import ClusterView
 from manor.model.views.migrations import describe_pending
 from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess

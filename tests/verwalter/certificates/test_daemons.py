@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from manor.cli import clusters
 from manor.cli.access import certificate
 from manor.http.client import Client
+from manor.provision import clusters
 from manor.trust.keys import generate_key
 from tests.verwalter.certificates.pebble import Pebble, self_signed
 from tests.verwalter.cluster import SITE, Cluster, running_cluster, with_sandbox

@@ -6,7 +6,6 @@ import os
 import pytest
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from manor.cli import clusters
 from manor.cli.doctor.problems import check_problems
 from manor.cli.nodes import status
 from manor.client.health_snapshot import fetch_usage
@@ -14,6 +13,7 @@ from manor.client.problems import fetch_problems
 from manor.http.client import Client, ClientError
 from manor.model.health.usage import QUERIES
 from manor.model.responses import Decisions
+from manor.provision import clusters
 from manor.trust.keys import generate_key
 from manor.verwalter import ctl
 from tests.lithos.conftest import guest, machine  # noqa: F401

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from manor.cli import verwalter_ctl
-from manor.cli.clusters import Cluster, ClusterFile, Host
 from manor.http.client import Client
+from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.verwalter.ctl import main
 from manor.verwalter.ctl.actions import ActionRefused, rerender
 from manor.verwalter.ctl.session import Session

@@ -13,13 +13,14 @@ import msgspec
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
+from manor.client.conditions.ingress import CONFIRMED_WITHIN_S
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
 from manor.deployment.assemble.formats import require_current_nodes
-from manor.deployment.execute.ingress_changes import CONFIRMED_WITHIN_S, wait_for_refusals, wait_for_withdrawal
+from manor.deployment.execute.ingress_changes import wait_for_refusals, wait_for_withdrawal
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import require_feature
 from manor.deployment.queries import ENABLE, fetch_default_sandbox

@@ -39,7 +39,7 @@ def _run(context: Context) -> int:
 
 
 def _mention_clusters(context: Context) -> None:
-    from manor.cli.clusters import kept
+    from manor.provision.clusters import kept
 
     try:
         commands = [f"`manor doctor --cluster {name}`" for name in kept()]
@@ -54,9 +54,9 @@ def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
         for check in CHECKS if sys.platform == "linux" else (client,):
             yield from check()
         return
-    from manor.cli.clusters import DEFAULT, Cluster
     from manor.cli.doctor.cluster import check_cluster
     from manor.cli.project import choose_cluster
+    from manor.provision.clusters import DEFAULT, Cluster
 
     if arguments.hosts:
         cluster = Cluster.open(arguments.cluster or DEFAULT, create=True)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.backup.protocol import Request
-from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError
+from manor.provision.clusters import Cluster
+from manor.provision.remote import Remote
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 

@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final
 
-from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
 from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Outage, Verdict
@@ -18,8 +17,10 @@ from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
+from manor.provision.clusters import Cluster
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
+from manor.provision.remote import Remote
 from manor.shell import shell_script
 
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.client.problems import fetch_problems, format_remedy
 from manor.config.errors import ManorError, visible
 from manor.http.client import NoConnection
+from manor.provision.clusters import Cluster
+from manor.provision.remote import Remote
 
 
 def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

@@ -8,13 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.backup.protocol import Request, Response
-from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.nodes.alerts import NO_RECEIVERS
 from manor.config.errors import ManorError
 from manor.model.views.volumes import VolumeInfo
 from manor.ports import CANTAL_PORT
+from manor.provision.clusters import Cluster
 from manor.provision.receivers import list_receivers
+from manor.provision.remote import Remote
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 

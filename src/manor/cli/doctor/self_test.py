@@ -10,15 +10,15 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.cli.clusters import Cluster, Remote
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import visible
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.process_config import ConfigError, read_master
 from manor.lithos.self_test import protocol
+from manor.provision.clusters import Cluster
 from manor.provision.proof import run_group, run_self_test
-from manor.provision.remote import connection_errors
+from manor.provision.remote import Remote, connection_errors
 from manor.trust.keys import CLUSTER_KEY_FILE
 
 SKIP_VARIABLE: Final = "MANOR_DOCTOR_SKIP_SELF_TEST"  # not an option, which an older node would reject

@@ -10,11 +10,10 @@ from manor.client.conditions.nodes import DRAINED_WITHIN_S, drains_within_s
 from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import SETTLED_STATES
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
-from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.role_state import STABLE_MS
 from manor.model.views.storage import describe_storage

@@ -11,10 +11,10 @@ from manor.cli.nodes.removal import NodeRemoval, change_node, find_host, require
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.nodes import drains_within_s
 from manor.client.killed_servers import warning_of_kills
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.execute.silent_nodes import describe_silence
 from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
-from manor.deployment.services import ClusterView
 from manor.model.cluster_actions import ActivateNode, DrainNode
 from manor.model.responses import Status
 from manor.provision.forgetting import read_view

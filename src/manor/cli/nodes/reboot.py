@@ -18,14 +18,13 @@ from manor.cli.nodes.removal import change_node
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes import reboot_plan
 from manor.deployment.nodes.drain import describe_residents, residents
-from manor.deployment.services import ClusterView
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
 from manor.model.responses import NodeInfo

@@ -14,7 +14,6 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.cli.clusters import Cluster
 from manor.cli.runner import Command, Context, Parser
 from manor.client.clocks import compare_with_this_computer
 from manor.client.health_snapshot import fetch_usage
@@ -26,7 +25,7 @@ from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
 from manor.model.views.backup_notices import backup_notices
-from manor.provision.clusters import Host
+from manor.provision.clusters import Cluster, Host
 
 REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}

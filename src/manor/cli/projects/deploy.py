@@ -12,31 +12,22 @@ from typing import Any
 
 from msgspec import structs
 
-from manor.cli.clusters import DEFAULT
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
-from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
 from manor.compose.parser.loader import NoComposeFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display, QuietDisplay
 from manor.deployment import deploy as pipeline
-from manor.deployment.assemble.compilation import (
-    ComposeSource,
-    compile_source,
-    load_compose,
-    recall_facts,
-    show_source,
-)
-from manor.deployment.assemble.compose_project import (
-    ComposeProject,
-)
+from manor.deployment.assemble.compilation import ComposeSource, compile_source, load_compose, recall_facts, show_source
+from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.findings import Review
 from manor.deployment.manifest import FILE
 from manor.deployment.options import DeployOptions
 from manor.deployment.session import Session
+from manor.provision.clusters import DEFAULT
 from manor.vagga.builder_choice import add_builder_option
 from manor.volume_operations.project_data import ProjectData
 

@@ -16,6 +16,7 @@ from manor.client import changes
 from manor.client.conditions.services import project_stopped, settles_within_s
 from manor.client.connection import Connection
 from manor.client.killed_servers import warning_of_kills
+from manor.client.snapshot import ClusterView
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import to_stderr
 from manor.compose.local.background import BackgroundRun
@@ -27,7 +28,6 @@ from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.actions import Remove
 from manor.model.responses import RoleInfo

@@ -7,19 +7,18 @@ import sys
 
 from manor.cli.runner import Context
 from manor.client.connection import Connection
+from manor.client.snapshot import ClusterView
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay, QuietDisplay
-from manor.deployment.assemble.compilation import (
-    load_compose,
-)
+from manor.deployment.assemble.compilation import load_compose
 from manor.deployment.deploy import deploy
 from manor.deployment.options import DeployOptions
 from manor.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
 from manor.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
 from manor.deployment.runs.setup_release import started_services, wait_for_jobs
-from manor.deployment.services import ClusterView, manual_counts
 from manor.deployment.session import Session
+from manor.model.views.services import manual_counts
 from manor.volume_operations.project_data import ProjectData
 
 

@@ -11,24 +11,21 @@ from manor.cli.services.containers import require_root, run_on_nodes
 from manor.cli.services.run_containers import select_runs, stop_runs, warn_of_other_runs
 from manor.client import changes
 from manor.client.conditions.services import ServicesSettled
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
-from manor.deployment.change import (
-    accept_changes,
-    verify_plans,
-    warning_of_disruptions,
-)
+from manor.deployment.change import accept_changes, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import execute_plans
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import wait_for_services
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ClusterView, ServiceStatus, long_running
+from manor.deployment.services import long_running
 from manor.deployment.state import read_state
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.views.runs import RunInfo
+from manor.model.views.services import ServiceStatus
 from manor.shell import shell_script
 
 

@@ -9,9 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from manor.cli.clusters import NoCluster
 from manor.cli.project import choose_cluster
-from manor.cli.runner import INTERRUPTED as INTERRUPTED
 from manor.cli.runner import Command, Context, Parser
 from manor.client.options import URL, read_token
 from manor.client.push import Options, push
@@ -21,6 +19,7 @@ from manor.delivery.source import find_source, shared_layers
 from manor.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_channel
 from manor.deployment.file_times import image_times
 from manor.http.client import Client
+from manor.provision.clusters import NoCluster
 
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""

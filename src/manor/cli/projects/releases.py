@@ -8,9 +8,9 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.verdict import fetch_releases
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError, shortened, visible
 from manor.deployment.queries import fetch_origins
-from manor.deployment.services import ClusterView
 from manor.model.verdict import Verdict
 from manor.model.views.releases import ReleaseInfo, list_releases
 

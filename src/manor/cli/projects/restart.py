@@ -8,8 +8,9 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ServiceStatus, long_running
+from manor.deployment.services import long_running
 from manor.deployment.state import read_state
+from manor.model.views.services import ServiceStatus
 
 
 def _arguments(parser: Parser) -> None:

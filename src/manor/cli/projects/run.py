@@ -20,6 +20,7 @@ from manor.cli.services.containers import (
     script_command,
 )
 from manor.cli.services.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
+from manor.client.snapshot import ClusterView
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.options import DeployOptions
@@ -27,7 +28,6 @@ from manor.deployment.runs.dependencies import dependency_graph, plan_dependenci
 from manor.deployment.runs.manual_runs import JobBusy, claim_run, wait_for_run
 from manor.deployment.runs.one_off import deployed_setup, per_node_volumes, plan_one_off
 from manor.deployment.runs.setup_release import wait_for_pins
-from manor.deployment.services import ClusterView
 from manor.model.role_state import Setup
 from manor.model.views.runs import run_name
 from manor.shell import shell_script

@@ -10,17 +10,15 @@ from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root
 from manor.cli.services.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
 from manor.client import changes
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.change import (
-    accept_changes,
-    carry_out,
-)
+from manor.deployment.change import accept_changes, carry_out
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.node_features import require_feature
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import ClusterView, long_running
+from manor.deployment.services import long_running
 from manor.deployment.state import read_state
 from manor.features import Feature
 from manor.model.rules.releases import declared_role

@@ -8,10 +8,11 @@ from manor.cli.projects.down import remove_project
 from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.reports import require_reports, unreported_nodes
 from manor.client.conditions.services import changing_nodes
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import Done, Outcome, Waiting
 from manor.deployment.runs.exits import ExitWatch
-from manor.deployment.services import ClusterView, ServiceStatus, pick_services
+from manor.deployment.services import pick_services
+from manor.model.views.services import ServiceStatus
 
 
 def _arguments(parser: Parser) -> None:

@@ -11,11 +11,10 @@ from typing import Final
 from manor.cli.runner import Context
 from manor.cli.services.containers import reachable_hosts, run_on_nodes
 from manor.client import changes
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.deployment.runs.one_off import per_node_volumes
-from manor.deployment.services import ClusterView
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.role_state import Setup
 from manor.model.views.runs import RunInfo

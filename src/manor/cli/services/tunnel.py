@@ -14,12 +14,12 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from manor.cli.clusters import Cluster
 from manor.cli.services import port_relay
 from manor.cli.services.service_tunnel import LOOPBACK, listen
 from manor.client.wait import QUICK_S
 from manor.http.client import Client, NoConnection
 from manor.http.cookie_filter import CookieFilter
+from manor.provision.clusters import Cluster
 
 PAGES_PORT: Final = 8380
 CHECK_EVERY_S: Final = 1.0  # often enough for the checks to share one ssh process

@@ -15,6 +15,8 @@ CHANGES = Changes(
         "model.network.service_map:read_service_map": "lithos.formats.service_map_file:read_service_map",
         "model.network.service_map:standby_path": "lithos.formats.service_map_file:standby_path",
         "model.responses:ActionResult": "model.actions:ActionResult",
+        "model.role_state:StoredBackup": "volumes.pin:StoredBackup",
+        "model.role_state:VolumeLock": "volumes.pin:VolumeLock",
         "model.role_state:plain": "compatibility.retired.report_documents:plain",
         "model.role_state:read_parents": "compatibility.retired.report_documents:read_parents",
         "model.rules.nodes:ARCHITECTURE_FACT": "model.reports:ARCHITECTURE_FACT",

@@ -17,13 +17,13 @@ from manor.deployment.node_features import nodes_without
 from manor.deployment.options import ChangeOptions
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import manual_counts
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
 from manor.model.release import ReleaseBase, ReleaseSpec
 from manor.model.responses import NodeOffer, Status
 from manor.model.rules.releases import declared_role
+from manor.model.views.services import manual_counts
 
 if TYPE_CHECKING:
     from manor.deployment.assemble.placement_check import Obstacle

@@ -7,16 +7,14 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import TypeVar
 
-from manor.client.conditions.ingress import CONFIRMED_WITHIN_S as CONFIRMED_WITHIN_S
 from manor.client.conditions.ingress import (
+    CONFIRMED_WITHIN_S,
     Unconfirmed,
     certificates_served,
     forbidden_routes_closed,
     maintenance_applied,
     routes_withdrawn,
 )
-from manor.client.conditions.ingress import has_routes_applied as has_routes_applied
-from manor.client.conditions.ingress import is_stuck as is_stuck
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S

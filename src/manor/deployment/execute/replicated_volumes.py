@@ -7,17 +7,11 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TypeVar
 
-from manor.client.conditions.storage import (
-    VolumesArrived,
-    attachment_failed,
-    images_unlisted,
-    storage_of,
-)
+from manor.client.conditions.storage import VolumesArrived, attachment_failed, images_unlisted, storage_of
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot
+from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import Done, Outcome
 from manor.config.errors import ManorError
-from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.replication import format_capacity, volume_of

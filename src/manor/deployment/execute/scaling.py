@@ -8,15 +8,15 @@ from typing import Final
 
 from manor.client import changes
 from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, fetch_schedule
+from manor.client.snapshot import ClusterSnapshot, ClusterView, fetch_schedule
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import nodes_without
-from manor.deployment.services import ClusterView, ServiceStatus
 from manor.features import Feature
 from manor.http.client import Client
 from manor.model.actions import Scale
 from manor.model.reports import NodeReport
+from manor.model.views.services import ServiceStatus
 
 IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
 

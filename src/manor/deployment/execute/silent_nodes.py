@@ -16,8 +16,8 @@ from manor.client.conditions.reports import (
     unmanaged_services,
 )
 from manor.client.connection import Connection
+from manor.client.snapshot import ClusterView
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from manor.client.connection import Connection
-from manor.client.snapshot import fetch_schedule
+from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, WaitFailed, retry
 from manor.config.errors import ManorError, visible
@@ -20,9 +20,9 @@ from manor.deployment.execute.served_routes import check_served, describe_served
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes
 from manor.deployment.plan.goal import DATA_IN_PLACE, Goal
 from manor.deployment.release import DeployFailed
-from manor.deployment.services import ClusterView, ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
+from manor.model.views.services import ServiceStatus
 
 if TYPE_CHECKING:
     from manor.client.conditions.services import ServicesSettled

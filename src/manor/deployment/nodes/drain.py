@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
+from manor.client.snapshot import ClusterView
 from manor.deployment.runs.one_off import declared_daemons
-from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.reports import ENDED, NodeReport
 from manor.model.role_state import Setup

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.nodes.drain import Resident, host_writers, residents, runs_on
-from manor.deployment.services import ClusterView
 from manor.model.ingress.status import routes_digest
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeMode

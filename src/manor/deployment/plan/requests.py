@@ -11,14 +11,13 @@ from dataclasses import dataclass, field, replace
 from msgspec import structs
 
 from manor.client.connection import Connection
-from manor.client.snapshot import fetch_schedule
+from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.release_diff import differs
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import has_routes
-from manor.deployment.services import ClusterView
 from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
 from manor.http.client import Client
 from manor.model.release import ReleaseSpec

@@ -15,10 +15,10 @@ from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Plan
 from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
-from manor.deployment.services import manual_counts
 from manor.deployment.session import Session
 from manor.http.client import Client
 from manor.model.schedule_parts import Schedule
+from manor.model.views.services import manual_counts
 
 
 def present_plans(

@@ -7,14 +7,15 @@ from dataclasses import dataclass, field
 
 from manor.client.conditions.runs import DependenciesUp
 from manor.client.connection import Connection
+from manor.client.snapshot import ClusterView
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import DeadlineExceeded
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
-from manor.deployment.services import ClusterView, ServiceStatus
 from manor.http.client import Client
 from manor.model.rules.releases import declared_role
+from manor.model.views.services import ServiceStatus
 
 
 @dataclass(frozen=True)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from manor.deployment.services import ServiceStatus
 from manor.model.responses import InstanceInfo, JobInfo, NodeInfo
+from manor.model.views.services import ServiceStatus
 
 
 @dataclass(frozen=True)

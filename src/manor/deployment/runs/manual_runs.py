@@ -7,8 +7,8 @@ from functools import partial
 
 from manor.client.conditions.runs import run_ended
 from manor.client.connection import Connection
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.services import ClusterView
 from manor.features import Feature, has_feature
 from manor.http.client import Client
 from manor.model.actions import ActionResult, ClaimRun

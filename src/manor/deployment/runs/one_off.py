@@ -6,8 +6,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from manor.client.conditions.reports import describe_silent, unmanaged_remedy
+from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.services import ClusterView
 from manor.model.declaration import Daemon, PerNode, holds
 from manor.model.role_state import Setup
 from manor.model.rules.releases import declared_role

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import ExitStack
 
+from manor.client.snapshot import ClusterView
 from manor.deployment.assemble.compilation import Compilation
 from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.findings import Review
 from manor.deployment.release import BuiltRelease
 from manor.deployment.runs.setup_release import restrict_release
-from manor.deployment.services import ClusterView
 from manor.deployment.session import Session
 
 

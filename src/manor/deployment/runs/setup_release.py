@@ -14,9 +14,9 @@ from msgspec.structs import replace
 
 from manor.client.conditions.runs import setup_finished, volumes_pinned
 from manor.client.connection import Connection
+from manor.client.snapshot import ClusterView
 from manor.client.timeouts import RESTART_WITHIN_S, SETTLES_WITHIN_S
 from manor.deployment.queries import fetch_release
-from manor.deployment.services import ClusterView
 from manor.http.client import Client
 from manor.model.release import ReleaseSpec
 

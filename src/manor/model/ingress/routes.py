@@ -12,8 +12,7 @@ import msgspec
 
 from manor.config.units import Check
 from manor.model.allowances import Allowances
-from manor.model.ingress.route_options import DOMAIN_PATTERN as DOMAIN_PATTERN
-from manor.model.ingress.route_options import DeclaredRoute, RouteOptions, Scheme
+from manor.model.ingress.route_options import DOMAIN_PATTERN, DeclaredRoute, RouteOptions, Scheme
 from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.model.network.service_map import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.model.schedule import found_at

@@ -28,12 +28,12 @@ from manor.deployment.plan.requests import rollback_of
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.queries import fetch_release_file
 from manor.deployment.release import BuiltRelease
-from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.state import ProjectState
 from manor.http.client import Client
 from manor.lithos.formats.container import DataVolume
 from manor.model.release import ReleaseSpec
+from manor.model.views.services import ServiceStatus
 from manor.provision.clusters import Cluster
 from manor.provision.joining import wait_until
 from manor.volumes.mounts import name_volumes

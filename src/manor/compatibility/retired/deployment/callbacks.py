@@ -13,12 +13,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Outcome, Say, to_stderr
 from manor.delivery.progress import Display
-from manor.deployment.change import (
-    confirm_plans,
-    new_versions,
-    verify_plans,
-    warning_of_disruptions,
-)
+from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.execute.rollback import request_rollback
 from manor.deployment.execute.verifier import verify_goals, wait_for_services
@@ -28,10 +23,10 @@ from manor.deployment.plan.goal import Goal
 from manor.deployment.plan.requests import Change, make_plans
 from manor.deployment.plan.review import present_plans
 from manor.deployment.plan.steps import Plan
-from manor.deployment.services import ServiceStatus
 from manor.deployment.session import CallbackDisplay, Session
 from manor.http.client import Client
 from manor.model.responses import RoleInfo
+from manor.model.views.services import ServiceStatus
 from manor.volume_operations.password_check import check_logins
 
 
