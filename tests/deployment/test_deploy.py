@@ -233,7 +233,7 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
         return msgspec.convert({"lines": lines, "next": ""}, into)
 
     monkeypatch.setattr(Client, "get", get)
-    assert last_lines.last_log_lines(Client("a"), "site", role, "v2").splitlines() == [
+    assert last_lines.process_log_lines(Client("a"), "site", role["nodes"], why["entries"]).splitlines() == [
         "",
         "    b site/cmd.migrate: older",
         "    a site/cmd.migrate: Traceback",

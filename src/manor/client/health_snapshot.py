@@ -52,8 +52,8 @@ def fetch_usage(agent: Client, queries: Mapping[str, str], now: int = 0) -> Usag
 
 
 def fetch_snapshot(agent: Client) -> HealthSnapshot:
-    status: Status = agent.get("/v1/status", Status)
-    nodes: dict[str, NodeInfo] = agent.get("/v1/nodes", dict[str, NodeInfo])
+    status = agent.get("/v1/status", Status)
+    nodes = agent.get("/v1/nodes", dict[str, NodeInfo])
     responder = next((node for node in nodes.values() if node.is_self), NodeInfo())
     now = responder.report.at if responder.report is not None else int(time.time() * 1000)  # the cluster's clock
     try:

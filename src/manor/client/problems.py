@@ -11,7 +11,7 @@ from manor.model.responses import Problem, Problems
 def fetch_problems(agent: Client) -> Problems:
     """Return `/v1/problems`. For a node too old to have it, compute the same here. Raises ClientError."""
     try:
-        found: Problems = agent.get("/v1/problems", Problems)
+        found = agent.get("/v1/problems", Problems)
     except Refused as error:
         if error.status != 404:
             raise

@@ -13,7 +13,7 @@ from manor.model.responses import NodeInfo
 
 def undelivered_images(agent: Client, release: BuiltRelease) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
-    nodes: dict[str, NodeInfo] = retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
+    nodes = retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
     live = [node for node in nodes.values() if node.state != "dead"] or [NodeInfo()]
     held = [_images_on(node, release.sandbox) for node in live]
     return {

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from manor.client.connection import Connection
 from manor.delivery.origin import Origin
@@ -12,33 +12,30 @@ from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseBase, ReleaseSpec
 from manor.model.responses import RoleInfo
 
+_RoleDocuments = dict[str, dict[str, object] | None]
+
 
 def fetch_roles(agent: Client | Connection) -> dict[str, RoleInfo]:
     """Return all roles. An older node passes on whatever a custom scheduler wrote, so they are read leniently."""
-    roles = agent.get("/v1/roles", dict[str, dict[str, object] | None])
+    roles = agent.get("/v1/roles", _RoleDocuments)
     return {name: convert_leniently(role or {}, RoleInfo) for name, role in roles.items()}
 
 
 def fetch_role(agent: Client | Connection, name: str) -> RoleInfo:
     """Return a role, or an empty one if the cluster does not list it."""
-    return fetch_roles(agent).get(name, RoleInfo())
+    return convert_leniently(agent.get("/v1/roles", _RoleDocuments).get(name) or {}, RoleInfo)
 
 
 def fetch_release(agent: Client | Connection, project: str, version: str | None) -> ReleaseSpec:
     """Return a stored release, or an empty one if the node does not have it."""
-    return ReleaseSpec.read(fetch_release_file(agent, project, version))
-
-
-def fetch_release_file(agent: Client | Connection, project: str, version: str | None) -> dict[str, Any]:
-    """Return the document of a stored release, which is empty if the node does not have it."""
     if version is None:
-        return {}
+        return ReleaseSpec()
     try:
-        return dict(fetch_base(agent, project, version).release)
+        return ReleaseSpec.read(fetch_base(agent, project, version).release)
     except Refused as error:
         if error.status != 404:
             raise
-        return {}
+        return ReleaseSpec()
 
 
 def fetch_base(agent: Client | Connection, project: str, version: str | None = None) -> ReleaseBase:
@@ -50,12 +47,11 @@ def fetch_base(agent: Client | Connection, project: str, version: str | None = N
 def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
     """Version -> where it came from. None if the node is too old to record origins."""
     try:
-        origins: dict[str, Origin | None] = agent.get(f"/v1/releases/{role}", dict[str, Origin | None])
+        return agent.get(f"/v1/releases/{role}", dict[str, Origin | None])
     except Refused as error:
         if error.status != 404:
             raise
         return None
-    return origins
 
 
 ENABLE: Final = "manor setup --default-sandbox"
@@ -63,9 +59,8 @@ ENABLE: Final = "manor setup --default-sandbox"
 
 def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
     try:
-        sandbox: DefaultSandbox = agent.get("/v1/default-sandbox", DefaultSandbox)
+        return agent.get("/v1/default-sandbox", DefaultSandbox)
     except Refused as error:
         if error.status != 404:
             raise
         return DefaultSandbox()  # an older node
-    return sandbox

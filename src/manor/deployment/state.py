@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.deployment.known_databases import follow_data
-from manor.deployment.queries import fetch_release_file
+from manor.deployment.queries import fetch_release
 from manor.http.client import NotAuthorised, Refused
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
@@ -80,7 +80,7 @@ def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: Release
             raise
         schedule = Schedule()
     version = role.destination
-    release = ReleaseSpec.read(fetch_metadata(reads, project, version or _last_version(schedule, project, role)))
+    release = fetch_visible_release(reads, project, version or _last_version(schedule, project, role))
     nodes = {}
     if any(spec.named_volumes or spec.shipped_volumes for spec in (release, wanted)):
         nodes = reads.get("/v1/nodes", dict[str, NodeInfo])  # a large response
@@ -90,16 +90,16 @@ def fetch_state(reads: Connection, project: str, role: RoleInfo, wanted: Release
     return replace(state, databases=follow_data(state.databases, release, wanted)) if state.databases else state
 
 
-def fetch_metadata(reads: Connection, project: str, version: str | None) -> Mapping[str, Any]:
+def fetch_visible_release(reads: Connection, project: str, version: str | None) -> ReleaseSpec:
     """Return a stored release, or an empty one if the node does not show it, as to a token that may not deploy."""
     try:
-        return fetch_release_file(reads, project, version)
+        return fetch_release(reads, project, version)
     except NotAuthorised:
-        return {}
+        return ReleaseSpec()
     except Refused as error:
         if error.document.get("code") != "no-key":
             raise
-        return {}
+        return ReleaseSpec()
 
 
 def _last_version(schedule: Schedule, project: str, role: RoleInfo) -> str | None:

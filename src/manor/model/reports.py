@@ -78,10 +78,10 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     awaits_schedule: bool | msgspec.UnsetType = msgspec.UNSET  # the first after its node's boot
     unsaved: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET  # it is not killed while these volumes lack its data
 
-
-def cannot_start(state: str, failed_starts: int | msgspec.UnsetType | None) -> bool:
-    """Return whether nothing should wait for a reported instance to start. Its node keeps trying all the same."""
-    return state == "broken" or (failed_starts or 0) >= _FAILED_STARTS_MAX
+    @property
+    def cannot_start(self) -> bool:
+        """Whether nothing should wait for it to start. Its node keeps trying all the same."""
+        return self.state == "broken" or (self.failed_starts or 0) >= _FAILED_STARTS_MAX
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):

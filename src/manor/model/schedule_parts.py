@@ -14,7 +14,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -29,7 +29,6 @@ from manor.model.schedule import COUNT_MAX, found_at
 from manor.volumes.operation import Operation
 from manor.volumes.pin import VolumePin
 
-S = TypeVar("S", bound=Struct)
 _MAPPING = (dict, Mapping)  # checking for dict first is several times faster
 
 # Released programs index and serialise the schedules that they get, so a `Schedule` is its JSON at run time.
@@ -144,11 +143,6 @@ class Placement(Struct, frozen=True, gc=False):
         return f"{self.process}.{number}" if self.sandbox is None else f"{self.sandbox}/{self.process}.{number}"
 
 
-class _Endpoint(Struct, frozen=True):
-    node: str = ""
-    ready: bool = False
-
-
 class Schedule(_Document):
     """The leader's decisions. Readers share the decoded parts, and must not modify them.
 
@@ -172,7 +166,7 @@ class Schedule(_Document):
 
     @cached_property
     def roles(self) -> Mapping[str, RolePart]:
-        return {name: _read(part, RolePart) for name, part in self._table("roles").items()}
+        return {name: convert_leniently(self._table("roles", name), RolePart) for name in self._table("roles")}
 
     def role(self, name: str) -> RolePart:
         """Return a role's part. That of an unknown role is empty."""
@@ -237,9 +231,8 @@ class Schedule(_Document):
 
     def ready_hosts(self, role: str, daemon: str) -> set[str]:
         """Return the nodes on which the leader knows of a ready instance."""
-        listed = found_at(self, "instances", role, daemon)
-        endpoints = [_read(endpoint, _Endpoint) for endpoint in listed] if isinstance(listed, list) else []
-        return {endpoint.node for endpoint in endpoints if endpoint.ready}
+        endpoints = self._table("instances", role).get(daemon, ())
+        return {endpoint.get("node") for endpoint in endpoints if endpoint.get("ready")}
 
     # The built-in scheduler's state.
 
@@ -279,6 +272,14 @@ class Schedule(_Document):
         """The node and the state of each volume. Raises msgspec.ValidationError."""
         return msgspec.convert(found_at(self, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
 
+    @property
+    def pins_or_empty(self) -> Mapping[str, VolumePin]:
+        """The pins, or none if a custom scheduler keeps something else in their place."""
+        try:
+            return self.pins
+        except msgspec.ValidationError:
+            return {}
+
     @cached_property
     def operations(self) -> Mapping[str, Operation]:
         """The moves, restores, loads and saves, by id. Raises msgspec.ValidationError."""
@@ -288,9 +289,7 @@ class Schedule(_Document):
     def excluded_volumes(self) -> Set[str]:
         """The volumes that roles list in `no-backup`, or did while they mounted them."""
         excluded = {f"{role.sandbox}/{name}" for role in self.roles.values() for name in role.no_backup}
-        with contextlib.suppress(msgspec.ValidationError):
-            excluded.update(key for key, pin in self.pins.items() if pin.no_backup)
-        return excluded
+        return excluded | {key for key, pin in self.pins_or_empty.items() if pin.no_backup}
 
     # Traffic.
 
@@ -354,7 +353,3 @@ def _read_placements(role: str, host: str, sandbox: str | None, part: Mapping[st
             port=variables.get("port") if variables and isinstance(variables, _MAPPING) else None,
             is_hidden=hidden is not None and hidden == entry.get("slot"),
         )
-
-
-def _read(part: object, into: type[S]) -> S:
-    return convert_leniently(part if isinstance(part, Mapping) else {}, into)

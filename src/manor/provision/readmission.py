@@ -36,8 +36,8 @@ def _admit(agent: Client, host: Host, display: Display) -> bool:
         The leader may not see the machine yet, or not know yet that its former id is dead.
         """
         nonlocal was_missing
-        status: Status = agent.get("/v1/status", Status)
-        nodes: dict[str, NodeInfo] = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+        status = agent.get("/v1/status", Status)
+        nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         if status.leader is None or not any(node.is_self and node.id == status.leader.id for node in nodes.values()):
             return False  # this is not the leader's view
         node = nodes.get(status.hostname)

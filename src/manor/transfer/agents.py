@@ -29,8 +29,7 @@ class Agents:
 
     def report(self, progress: Progress) -> OperationView:
         path = f"/v1/volume-operations/{self.order.id}/progress"
-        view: OperationView = self._client(self.order.node).send("POST", path, progress, OperationView)
-        return view
+        return self._client(self.order.node).send("POST", path, progress, OperationView)
 
     def exchange(self, node: str, message: bytes) -> bytes:
         """Send a message to the worker on another node, and return its response."""

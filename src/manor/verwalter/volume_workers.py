@@ -63,9 +63,8 @@ class VolumeWorkers:
         self._heard[id] = time.monotonic(), progress
         if (envelope := self._current_schedule()) is None:  # a worker must not act on one from before a reboot
             raise HttpProblem(503, "this node does not have the leader's schedule yet")
-        return msgspec.to_builtins(
-            view_operation(id, decode_schedule(envelope).operations, decode_schedule(envelope).pins)
-        )
+        schedule = decode_schedule(envelope)
+        return msgspec.to_builtins(view_operation(id, schedule.operations, schedule.pins))
 
     def _relay(self, request: Request) -> Response:
         try:

@@ -155,7 +155,7 @@ def _inspect(remote: Remote, request: InspectionRequest) -> Inspection:
 def leader_of(cluster: Cluster, host: Host) -> str | None:
     """Return the leader that a node follows, if a majority does."""
     with contextlib.suppress(ClientError):
-        status: Status = cluster.agent(host, answer_within_s=QUICK_S).get("/v1/status", Status)
+        status = cluster.agent(host, answer_within_s=QUICK_S).get("/v1/status", Status)
         if status.leader is not None and status.partition.majority and status.schedule_id is not None:
             return status.leader.hostname
     return None
@@ -173,7 +173,7 @@ def ask_cluster(cluster: Cluster, node: str, say: Say = to_stderr) -> ClusterKno
         for host, leader in sorted(led, key=lambda pair: pair[0].name != pair[1]):  # the leader itself comes first
             if envelope := _fetch_envelope(cluster, host):
                 schedule = envelope.schedule
-                return ClusterKnowledge(leader=leader, schedule=schedule, pins=_pins_in(schedule))
+                return ClusterKnowledge(leader=leader, schedule=schedule, pins=schedule.pins_or_empty)
         stored = pool.map(lambda host: _fetch_envelope(cluster, host), hosts)
         claims = pool.map(lambda host: _fetch_claims(cluster, host), [host for host in hosts if host.name != node])
         envelopes = {host.name: envelope for host, envelope in zip(hosts, stored, strict=True) if envelope}
@@ -186,7 +186,7 @@ def _without_leader(
     def position(host: str) -> tuple[int, int]:
         return envelopes[host].epoch, envelopes[host].timestamp
 
-    stored = [_pins_in(envelope.schedule) for host, envelope in envelopes.items() if host != node]
+    stored = [envelope.schedule.pins_or_empty for host, envelope in envelopes.items() if host != node]
     candidates = [pair for pins in (*claims, *stored) for pair in pins.items()]
     latest = dict(sorted(candidates, key=lambda pair: pair[1].generation))
     newer = [host for host in envelopes if node in envelopes and position(host) > position(node)]
@@ -205,10 +205,3 @@ def _fetch_claims(cluster: Cluster, host: Host) -> dict[str, VolumePin]:
     inspection = gather_evidence(host.name, lambda _: cluster.remote(host), {}, (), lambda _: None).inspection
     assigned = {} if inspection is None else inspection.assigned
     return {key: VolumePin(host=host.name, ts=label.generation, id=label.id) for key, label in assigned.items()}
-
-
-def _pins_in(schedule: Schedule) -> Mapping[str, VolumePin]:
-    try:
-        return schedule.pins
-    except msgspec.ValidationError:  # a custom scheduler's state
-        return {}

@@ -11,7 +11,7 @@ from manor.model.views.releases import ReleaseInfo
 def fetch_periods(agent: Client, project: str) -> dict[str, list[Period]]:
     """Return when each release ran; nothing if the cluster does not know. Raises ManorError."""
     try:
-        releases: list[ReleaseInfo] = agent.get(f"/v1/releases/{project}/history", list[ReleaseInfo])
+        releases = agent.get(f"/v1/releases/{project}/history", list[ReleaseInfo])
     except Refused as error:
         if error.status != 404:
             raise

@@ -12,12 +12,7 @@ from typing import Final
 
 from manor.backup.model import STORED
 from manor.client import changes
-from manor.client.conditions.volumes import (
-    OperationEnded,
-    awaited_locks,
-    describe_phase,
-    participants_report,
-)
+from manor.client.conditions.volumes import OperationEnded, awaited_locks, describe_phase, participants_report
 from manor.client.connection import Connection, require_applied
 from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
@@ -141,7 +136,7 @@ class Operations:
         key = secrets.token_bytes(KEY_BYTES)
         snapshots = filter(None, (content.snapshot for content in contents.values()))
         involved = {*operation.nodes, *(snapshot.node for snapshot in snapshots if snapshot.method == STORED)}
-        nodes: dict[str, NodeInfo] = self._connection.get("/v1/nodes", dict[str, NodeInfo])
+        nodes = self._connection.get("/v1/nodes", dict[str, NodeInfo])
         if unknown := involved - nodes.keys():
             raise ManorError(f"unknown node `{min(unknown)}`; known are {', '.join(nodes)}")
         peers = {name: Peer(id=nodes[name].id, address=_url_host(nodes[name].address or name)) for name in involved}

@@ -54,7 +54,7 @@ class ProblemSource:
     def fetch(self) -> list[Problem]:
         """Blocks. Returns none if verwalter fails, because the alerts must go out all the same."""
         try:
-            response: _Problems = self._client().get("/v1/problems", _Problems)
+            response = self._client().get("/v1/problems", _Problems)
         except ClientError as error:
             log.info("alerting.no_details reason=%s", error)
             return []
@@ -63,11 +63,10 @@ class ProblemSource:
     def fetch_announcements(self) -> list[Announcement]:
         """Blocks. Returns none if verwalter fails; it still lists them when it is back."""
         try:
-            announcements: list[Announcement] = self._client().get("/v1/announcements", list[Announcement])
+            return self._client().get("/v1/announcements", list[Announcement])
         except ClientError as error:
             log.debug("alerting.no_announcements reason=%s", error)
             return []
-        return announcements
 
     def _client(self) -> Client:
         signer = None if self.key_file is None else sign_as_this_machine(self.key_file, node_id=self.node_id)

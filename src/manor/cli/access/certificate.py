@@ -60,7 +60,7 @@ def _request(context: Context) -> list[CertificateInfo]:
     recording = contextlib.nullcontext() if method == "GET" else changes.attempt("certificate", "the change is stored")
     try:
         with recording:
-            certificates: list[CertificateInfo] = agent.send(method, path, body, list[CertificateInfo])
+            certificates = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
         if error.status == 404:
             require_feature(agent, Feature.CERTIFICATES, "for certificates")

@@ -41,8 +41,7 @@ def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
 
     A follower stores the schedule a moment after the leader has responded to an action.
     """
-    stored = view.schedule.cluster.modes.get(node)
-    scheduled = "active" if stored is None else stored.mode
+    scheduled = view.schedule.mode_of(node).mode
     return None if scheduled == mode and node in view.nodes else f"the mode of {node} to be `{mode}`"
 
 

@@ -35,7 +35,7 @@ class NodeRow(Struct, frozen=True, kw_only=True):
 
 
 def _list(context: Context) -> None:
-    status: Status = context.agent.get("/v1/status", Status)
+    status = context.agent.get("/v1/status", Status)
     view = read_view(context.agent)
     leader = None if status.leader is None else status.leader.hostname
     nodes = [

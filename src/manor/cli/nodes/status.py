@@ -67,7 +67,7 @@ def _print(overview: Mapping[str, Any], options: argparse.Namespace) -> None:
 
 def fetch_overview(cluster: Cluster, agent: Client, *, brief: bool = False) -> dict[str, Any]:
     """Return the document that `--json` prints. Nodes and roles are passed on as the node sent them."""
-    status: Status = agent.get("/v1/status", Status)
+    status = agent.get("/v1/status", Status)
     try:
         roles = agent.get("/v1/roles", dict[str, object])
     except Refused as error:

@@ -5,10 +5,7 @@ from __future__ import annotations
 from manor.cli.runner import Context, Parser
 from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.change import (
-    accept_changes,
-    carry_out,
-)
+from manor.deployment.change import accept_changes, carry_out
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.session import Session

@@ -8,10 +8,7 @@ from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.change import (
-    accept_changes,
-    carry_out,
-)
+from manor.deployment.change import accept_changes, carry_out
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import rollback_of
 from manor.deployment.plan.rollback_target import failed_rollback_target

@@ -185,13 +185,12 @@ def _parse_time(text: str) -> _Time:
 def _read_access(agent: Client, role: str, node: str, **question: object) -> OutputPage:
     path = f"/v1/logs/access/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
     try:
-        page: OutputPage = agent.get(path, OutputPage)
+        return agent.get(path, OutputPage)
     except Refused as error:
         if error.status != 404:
             raise
         read_output(agent, role, node, last=1)  # raises if it is the project that is unknown, rather than the route
         raise NoAnswer("an older version keeps no access log; run `manor setup`") from None
-    return page
 
 
 class _NodeLog:

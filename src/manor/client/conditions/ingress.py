@@ -90,7 +90,7 @@ def forbidden_routes_closed(
 
 def certificates_served(snapshot: ClusterSnapshot) -> Outcome[Unconfirmed]:
     """Wait until every ingress serves the cluster's present certificates."""
-    listed: list[CertificateInfo] = snapshot.get("/v1/certificates", list[CertificateInfo])
+    listed = snapshot.get("/v1/certificates", list[CertificateInfo])
     used = [certificate for certificate in listed if certificate.role and certificate.not_after]
     checksums = {certificate.domain: certificate.checksum for certificate in used if certificate.checksum is not None}
     if len(checksums) < len(used):  # the leader is too old

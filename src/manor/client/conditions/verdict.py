@@ -23,12 +23,11 @@ _FAILURES: Final = (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
 def fetch_releases(agent: Client | ClusterSnapshot, role: str) -> list[ReleaseInfo] | None:
     """Return a role's release history, or None if the role is unknown or the node is too old to keep one."""
     try:
-        releases: list[ReleaseInfo] = agent.get(f"/v1/releases/{role}/history", list[ReleaseInfo])
+        return agent.get(f"/v1/releases/{role}/history", list[ReleaseInfo])
     except Refused as error:
         if error.status != 404:
             raise
         return None
-    return releases
 
 
 class NotWorse(msgspec.Struct, frozen=True):

@@ -10,6 +10,7 @@ CHANGES = Changes(
         "compose.image_steps:dockerfiles_of": "compatibility.retired.compiler:dockerfiles_of",
         "compose.image_steps:parse_dockerfile": "compatibility.retired.compiler:parse_dockerfile",
         "compose.images:copies_dotenv": "compatibility.retired.compiler:copies_dotenv",
+        "compose.local.project:CHECK_INTERVAL_MAX_S": "compatibility.retired.unused.compose:CHECK_INTERVAL_MAX_S",
         "compose.mounts:CONTENT_DIRECTORY": "lithos.formats.tracked_files:CONTENT_DIRECTORY",
         "compose.mounts:TIME_ZONE_FILES": "compose.binds:TIME_ZONE_FILES",
         "compose.orphans:SETUP_KEY": "compatibility.retired.compiler:SETUP_KEY",

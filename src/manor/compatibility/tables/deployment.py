@@ -71,6 +71,7 @@ CHANGES = Changes(
         "deployment.volume_notices": "deployment.assemble.volume_notices",
     },
     names={
+        "deployment.assemble.build_images:OUTDATED": "compatibility.retired.unused.deployment:OUTDATED",
         "deployment.assemble.built_secrets:review_secret_files": "compatibility.retired.deployment.checks:review_secret_files",
         "deployment.assemble.compose_project:ARCHITECTURES": "deployment.assemble.compilation:ARCHITECTURES",
         "deployment.assemble.compose_project:ComposeDeployment": "compatibility.retired.deployment.compose_deployment:ComposeDeployment",
@@ -141,6 +142,7 @@ CHANGES = Changes(
         "deployment.execute.ingress_changes:POLL_S": "client.timeouts:FAST_POLL_S",
         "deployment.execute.ingress_changes:has_routes_applied": "client.conditions.ingress:has_routes_applied",
         "deployment.execute.ingress_changes:is_stuck": "client.conditions.ingress:is_stuck",
+        "deployment.execute.last_lines:last_log_lines": "compatibility.retired.unused.deployment:last_log_lines",
         "deployment.execute.replicated_volumes:check_replication": "compatibility.retired.deployment.checks:check_replication",
         "deployment.execute.rollback:follow_rollbacks": "compatibility.retired.deployment:follow_rollbacks",
         "deployment.execute.rollback:is_current": "deployment.plan.rollback_target:is_current",
@@ -198,6 +200,7 @@ CHANGES = Changes(
         "deployment.plan:VolumeAction": "deployment.plan.steps:VolumeAction",
         "deployment.plan:VolumeStep": "deployment.plan.steps:VolumeStep",
         "deployment.plan:Wanted": "deployment.plan.steps:Wanted",
+        "deployment.queries:fetch_release_file": "compatibility.retired.unused.deployment:fetch_release_file",
         "deployment.release:ENABLE": "deployment.queries:ENABLE",
         "deployment.release:Release": "compatibility.retired.deployment.released_types:Release",
         "deployment.release:all_processes": "deployment.assemble.from_images:all_processes",
@@ -215,6 +218,7 @@ CHANGES = Changes(
         "deployment.services:manual_counts": "model.views.services:manual_counts",
         "deployment.services:role_state": "compatibility.retired.schedule_readers:role_state",
         "deployment.services:schedule_of": "compatibility.retired.schedule_readers:schedule_of",
+        "deployment.state:fetch_metadata": "compatibility.retired.unused.deployment:fetch_metadata",
     },
     dataclasses=[
         "deployment.assemble.shared_secrets:SharedSecrets",

@@ -252,5 +252,6 @@ CHANGES = Changes(
     },
     members={
         "verwalter.render.own_volumes:OwnVolumesWriter.want": "compatibility.retired.unused.verwalter:want",
+        "verwalter.scheduler.roles.ports:PortAllocator.taken": "compatibility.retired.unused.verwalter:taken",
     },
 )

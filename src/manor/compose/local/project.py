@@ -69,7 +69,7 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.errors import WorkerFailed
 from manor.vagga.id_ranges import maps_for
-from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
+from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
 from manor.vagga.project.config import IMAGE_COMMAND, Command
 from manor.vagga.run.planner import Planner
@@ -82,7 +82,6 @@ if TYPE_CHECKING:
     from manor.vagga.warm_start.runner import CommandPlan
 
 NOT_ENFORCED: Final = tuple(keys_treated(Treatment.CLUSTER_ONLY))
-CHECK_INTERVAL_MAX_S: Final = Healthcheck().start_interval_s
 
 
 def run_project(

@@ -25,7 +25,6 @@ from manor.vagga.standby import run_in_standby
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
 UP_TO_DATE_WITHIN_S: Final = 0.5  # if vagga takes longer, it is probably building
-OUTDATED: Final = 29  # exit status of `vagga _build --explain`
 
 _LATER_STEPS: Final = (
     "deployment.plan.planner",

@@ -34,9 +34,9 @@ from manor.deployment.assemble.build_images import LAST_LINES, show_progress
 from manor.deployment.assemble.compilation import ARCHITECTURES, Compilation
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.missing_images import images_to_send
+from manor.deployment.queries import fetch_base
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, ClientError, Refused
-from manor.model.release import ReleaseBase
 from manor.model.responses import NodeInfo
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.registry_logins import auth_file_text, find_login
@@ -60,7 +60,7 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
 
     def ask(node: str) -> protocol.BuildHost | None:
         with contextlib.suppress(Refused):  # it is too old, or has just gone down
-            host: protocol.BuildHost = agent.get(f"/v1/builds/{project}?node={quote(node)}", protocol.BuildHost)
+            host = agent.get(f"/v1/builds/{project}?node={quote(node)}", protocol.BuildHost)
             return host if host.enabled and ARCHITECTURES.get(host.machine, host.machine) == architecture else None
         return None
 
@@ -96,7 +96,7 @@ class NodeBuild:
         self._agent = agent
         self._compose = compose
         self._display = display
-        machine = agent.get(f"/v1/delivery/base/{compose.name}", ReleaseBase).machine
+        machine = fetch_base(agent, compose.name).machine
         self._architecture = compose.restricted_to or ARCHITECTURES.get(machine, machine)
         self._node = choose_node(agent, compose.name, self._architecture)
         self._query = f"?node={quote(self._node)}"

@@ -15,12 +15,12 @@ from manor.client.snapshot import fetch_schedule
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import ChangeOptions
-from manor.deployment.queries import fetch_role
+from manor.deployment.queries import fetch_base, fetch_role
 from manor.deployment.release import DeployFailed
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
-from manor.model.release import ReleaseBase, ReleaseSpec
+from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeOffer, Status
 from manor.model.rules.releases import declared_role
 from manor.model.views.services import manual_counts
@@ -69,7 +69,7 @@ def judge_unplaceable(lines: Sequence[str], options: ChangeOptions) -> list[Find
 
 def require_majority(connection: Connection) -> None:
     """Raise DeployFailed, naming the missing nodes, if too few are left to elect a leader."""
-    status: Status = connection.get("/v1/status", Status)
+    status = connection.get("/v1/status", Status)
     if status.leader is not None:
         return
     from manor.client.conditions.nodes import has_majority, may_elect
@@ -85,7 +85,7 @@ def _refusal(cause: str) -> DeployFailed:
 def require_right_to_deploy(connection: Connection, role: str) -> None:
     """Raise NotAuthorised unless the token may deploy the role. It requests a route that only deployers may read."""
     with contextlib.suppress(Refused):  # an older node lacks the route
-        connection.get(f"/v1/delivery/base/{role}", ReleaseBase)
+        fetch_base(connection, role)
 
 
 def find_obstacles(

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 from urllib.parse import quote, urlencode
 
 from manor.deployment.execute.crash_excerpt import choose_lines
@@ -30,14 +30,7 @@ _NodeLine: TypeAlias = tuple[str, OutputLine]
 def read_output(agent: Client, role: str, node: str, **question: object) -> OutputPage:
     """Fetch one page of a role's output on a node. The keywords are the route's query parameters."""
     path = f"/v1/logs/output/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
-    page: OutputPage = agent.get(path, OutputPage)
-    return page
-
-
-def last_log_lines(agent: Client, name: str, role: Mapping[str, Any], version: str) -> str:
-    """Return the last output of the role's processes on all nodes, for an error; only of the failed ones, if known."""
-    entries = (role.get("failed_versions") or {}).get(version, {}).get("entries") or [""]
-    return process_log_lines(agent, name, role.get("nodes") or (), entries)
+    return agent.get(path, OutputPage)
 
 
 def without_repeated_runs(lines: Sequence[OutputLine], since_ms: int = 0) -> list[OutputLine]:

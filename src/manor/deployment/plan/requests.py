@@ -18,9 +18,8 @@ from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, 
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import has_routes
-from manor.deployment.state import ProjectState, fetch_metadata, fetch_state, read_state
+from manor.deployment.state import ProjectState, fetch_state, fetch_visible_release, read_state
 from manor.http.client import Client
-from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.migrations import pending_jobs
 
@@ -54,7 +53,7 @@ def deployment_of(
 
 def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) -> bool:
     """Return whether the stored release shows a difference by itself, which saves `differs` up to three requests."""
-    running = ReleaseSpec.read(fetch_metadata(reads, release.name, role.destination)).services
+    running = fetch_visible_release(reads, release.name, role.destination).services
     built = release.spec.services
     return any(running[name].image != built[name].image for name in running.keys() & built.keys())
 
@@ -69,7 +68,7 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
     target = rollback_target(project, role, version)
     if is_current(role, target):
         return Change(ProjectState(name=project), Wanted(rollback_to=target), role)
-    spec = ReleaseSpec.read(fetch_metadata(reads, project, target))
+    spec = fetch_visible_release(reads, project, target)
     state = fetch_state(reads, project, role, spec)
     is_unchecked = bool(state.volumes) and not (spec and state.release)
     leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
@@ -79,7 +78,7 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
 def _without_setup_releases(reads: Connection, project: str, role: RoleInfo) -> RoleInfo:
     """Leave out the older releases that `manor run` made. No refusal may suggest one: it would stop most services."""
     older = (version for version in role.versions if version != role.version)
-    specs = {version: ReleaseSpec.read(fetch_metadata(reads, project, version)) for version in older}
+    specs = {version: fetch_visible_release(reads, project, version) for version in older}
     setups = {version for version, spec in specs.items() if spec.setup_services is not None}
     return structs.replace(role, versions=[version for version in role.versions if version not in setups])
 
@@ -171,7 +170,7 @@ def _with_restarted_release(reads: Connection, change: Change) -> Change:
     state = change.state
     if not change.wanted.restarted or state.slot is None:
         return change
-    release = ReleaseSpec.read(fetch_metadata(reads, state.name, state.slot.version))
+    release = fetch_visible_release(reads, state.name, state.slot.version)
     return replace(change, state=structs.replace(state, release=release))
 
 

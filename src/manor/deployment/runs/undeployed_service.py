@@ -9,13 +9,8 @@ from manor.client.connection import Connection
 from manor.delivery.progress import Display
 from manor.delivery.source import find_source
 from manor.deployment.assemble.build_images import build, needs_node
-from manor.deployment.assemble.compilation import (
-    Compilation,
-    ComposeSource,
-)
-from manor.deployment.assemble.compose_project import (
-    ComposeProject,
-)
+from manor.deployment.assemble.compilation import Compilation, ComposeSource
+from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.assemble.node_build import open_node_build
 from manor.deployment.execute.upload import deliver
 from manor.deployment.findings import Review

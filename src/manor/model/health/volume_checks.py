@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
@@ -19,10 +17,7 @@ def check_volumes(snapshot: HealthSnapshot) -> Iterator[Problem]:
     written = snapshot.written_copies
     if not written:
         return
-    try:
-        pins = snapshot.scheduled.pins
-    except msgspec.ValidationError:  # a custom scheduler's state
-        return
+    pins = snapshot.scheduled.pins_or_empty
     for key in sorted(written.keys() & pins.keys()):
         hosts = sorted(written[key] - {pins[key].host})  # one may have been promoted since its report
         if hosts:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from manor.model.release import ServiceRecord
-from manor.model.reports import Instance, cannot_start
+from manor.model.reports import Instance
 from manor.model.responses import Phase
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
@@ -35,7 +35,7 @@ def final_failure(role: RoleRound, slot: str) -> str | None:
             return f"{daemon} {fault}"
         for host, instance in reported_instances(role, daemon, slot):
             error = instance.error
-            if _cannot_start(instance):
+            if instance.cannot_start:
                 return f"{daemon} cannot start on {host}: {error}"
             if instance.state == "failed":
                 return f"{daemon} on {host} {error or 'has failed'}"
@@ -49,11 +49,7 @@ def final_failure(role: RoleRound, slot: str) -> str | None:
 def any_cannot_start(role: RoleRound, slot: str) -> bool:
     """Return whether a node cannot run the program of one of a slot's new instances."""
     daemons = role.changed_daemons(slot)
-    return any(_cannot_start(instance) for name in daemons for _, instance in reported_instances(role, name, slot))
-
-
-def _cannot_start(instance: Instance) -> bool:
-    return cannot_start(instance.state, instance.failed_starts)
+    return any(instance.cannot_start for name in daemons for _, instance in reported_instances(role, name, slot))
 
 
 def initializing_daemon(role: RoleRound) -> str | None:
@@ -143,7 +139,7 @@ def _initializing(role: RoleRound) -> Iterator[tuple[str, int]]:
         restarts_max = RESTARTS_MAX + update.excused_starts.get(daemon, 0)
         for _, instance in reported_instances(role, daemon, update.target):
             is_hopeless = instance.check_cannot_run or instance.restarts > restarts_max
-            if instance.state == "starting" and not is_hopeless and not _cannot_start(instance):
+            if instance.state == "starting" and not is_hopeless and not instance.cannot_start:
                 yield daemon, instance.since
 
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from manor.model import role_state
-from manor.model.reports import Instance, Job, NodeReport, cannot_start
+from manor.model.reports import Instance, Job, NodeReport
 from manor.model.responses import CrashLoop, InstanceInfo, InstanceState, JobInfo, JobRun, NodeInfo, RoleInfo, Update
 from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
@@ -69,7 +69,7 @@ def list_instances(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> list[In
 def with_report(instance: InstanceInfo, reported: Instance) -> InstanceInfo:
     """Return an instance with what its node says about it."""
     is_looping = reported.crash_loop is True
-    is_hopeless = cannot_start(reported.state, reported.failed_starts)
+    is_hopeless = reported.cannot_start
     return replace(
         instance,
         state="failing" if is_looping or is_hopeless else _state(reported),

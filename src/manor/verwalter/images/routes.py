@@ -286,7 +286,7 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
     for host, member in list_members(node, reports).items():
         report = member.report
         # With a default sandbox, a failed disk cannot even create a new role's directory.
-        if report is None or not (sandbox in report.sandboxes or report.default_sandbox):
+        if report is None or not report.accepts_images(sandbox):
             continue
         facts = report.sandboxes.get(sandbox) or Sandbox()
         share = facts.incoming.get(name)

@@ -44,10 +44,7 @@ def _scheduled_daemons(work: RoleWork, envelope: Envelope, config_dir: Path) -> 
 
 
 def _own_generations(envelope: Envelope, hostname: str) -> dict[str, int]:
-    try:
-        pins = decode_schedule(envelope).pins
-    except msgspec.ValidationError:  # a custom scheduler's state
-        return {}
+    pins = decode_schedule(envelope).pins_or_empty
     return {key: pin.generation for key, pin in pins.items() if pin.host == hostname}
 
 

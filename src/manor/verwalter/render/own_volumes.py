@@ -42,10 +42,7 @@ class OwnVolumesWriter(FileWriter):
 
     def want_pins(self, envelope: Envelope) -> None:
         """Take the pins of the schedule that is now in force."""
-        try:
-            pins = decode_schedule(envelope).pins
-        except msgspec.ValidationError:  # a custom scheduler's state
-            pins = {}
+        pins = decode_schedule(envelope).pins_or_empty
         replicated = {key: pin.host for key, pin in pins.items() if self._is_off_this_disk(pin)}
         departures = {key: left_at(pin, self._hostname) for key, pin in pins.items() if not pin.is_movable}
         # lithos compares these with file times, and a generation may be ahead of the clock.

@@ -9,9 +9,7 @@ from dataclasses import replace
 from manor.cli.projects.deploy import run_compose, select_compose
 from manor.compatibility.retired.deployment.released_types import Release
 from manor.delivery.progress import Display
-from manor.deployment.assemble.compilation import (
-    Compilation,
-)
+from manor.deployment.assemble.compilation import Compilation
 from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions

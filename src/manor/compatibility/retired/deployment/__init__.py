@@ -17,6 +17,7 @@ from manor.client.wait import Waiting, now
 from manor.compatibility.retired.deployment.assembly import FORMAT_KEY, built_daemons
 from manor.compatibility.retired.deployment.callbacks import apply_changes, settled_services, verify
 from manor.compatibility.retired.release_readers import Version
+from manor.compatibility.retired.unused.deployment import fetch_release_file
 from manor.delivery.progress import Display
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import verify_services
@@ -26,7 +27,6 @@ from manor.deployment.plan.planner import make_plan
 from manor.deployment.plan.release_diff import describe_uploads
 from manor.deployment.plan.requests import rollback_of
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.queries import fetch_release_file
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import CallbackDisplay, Session
 from manor.deployment.state import ProjectState

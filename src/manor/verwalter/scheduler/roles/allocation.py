@@ -275,7 +275,6 @@ def _awaited_dependency(role: RoleRound, daemon: str) -> str | None:
     state = role.state
     is_new = state.unproven or daemon not in state.slots[state.slot].daemons
     for other in role.declaration.daemons[daemon].after if is_new and role.total(daemon) else ():
-        is_ready = any(role.ready(other, slot, role.placed(other, slot), any_age=True) for slot in state.slots)
-        if role.total(other) and not is_ready and not has_waited_for_start(role, daemon, other):
+        if role.total(other) and role.is_down(other) and not has_waited_for_start(role, daemon, other):
             return other
     return None

@@ -1,6 +1,6 @@
 """Build a role's part of the schedule: its status, its entries on each node, and the reasons for `explain`.
 
-The status is built from the structs that its readers decode. It then becomes a document, because it shares result
+The status is built from the structs that its readers decode. It then becomes a document, because it shares one
 namespace with the role's `vars`, and templates read both.
 """
 

@@ -29,11 +29,6 @@ class PortAllocator:
     _used: dict[str, dict[_Owner, set[int]]] = field(default_factory=lambda: defaultdict(dict), init=False)  # by host
     _indexed: dict[_Owner, Mapping[str, Counts]] = field(default_factory=dict, init=False)
 
-    def taken(self, node: Node, role: str, key: str) -> set[int]:
-        """Return a node's ports that are reserved, used by other daemons, or recently freed."""
-        self._update_index()
-        return self._taken(node, (role, key))
-
     def _update_index(self) -> None:
         """Index the ports of each daemon that was placed since the last call. Placing replaces its `place` entry."""
         current = {(name, key): slots for name, role in self.rounds.items() for key, slots in role.state.place.items()}

@@ -466,7 +466,7 @@ def needed_first(role: RoleRound) -> list[str]:
     commands = migrations_of(role)[: role.state.preparing + 1]
     needed = [daemon for name in commands for daemon in role.declaration.commands[name].after]
     slot = role.state.slot
-    ready = [name for name in role.declaration.daemons if role.ready(name, slot, role.placed(name, slot), any_age=True)]
+    ready = [name for name in role.declaration.daemons if role.is_serving(name, slot)]
     return role.declaration.with_dependencies([*needed, *ready])
 
 

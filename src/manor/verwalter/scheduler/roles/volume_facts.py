@@ -60,7 +60,7 @@ def _is_starting_on(role: RoleRound, volume: str) -> bool:
     if state.update is None and (not state.unproven or role.is_setup_release(state.version)):
         return False
     return any(
-        volume in setup.volumes and not role.ready(daemon, slot, role.placed(daemon, slot), any_age=True)
+        volume in setup.volumes and not role.is_serving(daemon, slot)
         for slot, content in state.slots.items()
         for daemon, setup in content.daemons.items()
     )
