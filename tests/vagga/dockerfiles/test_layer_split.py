@@ -138,8 +138,8 @@ def test_a_change_of_the_code_keeps_the_layer_of_its_dependencies(project):
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.usefixtures("build")  # for each version of buildah
 def test_a_gzipped_base_is_not_exported_and_gives_the_same_image(project, tmp_path):
-    project.settings = "{}"  # a cache of its own
     repeated = tar_of("again")
     sparse = tar_of(("lastlog", bytes(16 << 20), 0o644, 0))
     layers = [repeated, write_archive(tmp_path / "layer", 200).read_bytes(), sparse, repeated]
