@@ -15,7 +15,6 @@ from manor.backup.history import UnclearChoice, expired
 from manor.backup.model import STORED
 from manor.backup.pending_swap import is_being_replaced
 from manor.model.backup_status import Drill, VolumeBackupStatus
-from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import RestorePoint
@@ -157,9 +156,9 @@ def test_nothing_waits_for_a_time_that_a_wrong_clock_has_recorded(tmp_path, monk
 
     with Volume(own.target(KEY).path).staging("abandoned") as data:
         pass
-    assert is_being_replaced(Schedule(own), KEY)
+    assert is_being_replaced(own, KEY)
     os.utime(data.with_name("complete"), (future / 1000, future / 1000))
-    assert not is_being_replaced(Schedule(own), KEY)
+    assert not is_being_replaced(own, KEY)
 
 
 @pytest.mark.system

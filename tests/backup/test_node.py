@@ -23,7 +23,6 @@ from manor.demo.wait import wait_until
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master
 from manor.model.backup_status import LATE_AFTER_MS
-from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
@@ -283,7 +282,7 @@ def test_a_backup_waits_for_a_swap_and_retention_is_repeated_when_locked_or_full
     node.update_status(KEY, since=1)
     volume = Volume(node.target(KEY).path)
     with node.locked(KEY), volume.staging("transfer"):
-        assert is_being_replaced(Schedule(node), KEY)
+        assert is_being_replaced(node, KEY)
     daemon.take_due_backups(node)
     assert calls == []
 

@@ -16,7 +16,7 @@ from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import verify_services
 from manor.features import Feature
 from manor.model.ingress.routes import declared_routes
-from manor.model.responses import NodeInfo
+from manor.model.responses import NodeInfo, Phase
 from manor.provision.clusters import Cluster
 from tests.cli.test_commands import nodes, schedule
 from tests.client.test_troubles import cluster as cluster
@@ -141,7 +141,7 @@ def test_a_restart_names_the_node_of_a_service_that_cannot_be_placed(cluster, no
     view = cluster.view()
     unplaced = replace(view.services("shop")["app"], state="unplaced", instances=[], error=f"{WORKER} has its volume")
     role = SimpleNamespace(
-        update=SimpleNamespace(direction="forward", paused=False, overdue=None, waits_for="app to start")
+        update=SimpleNamespace(phase=Phase.PROGRESSING, paused=False, overdue=None, waits_for="app to start")
     )
     seen = SimpleNamespace(
         schedule=view.schedule,

@@ -16,6 +16,7 @@ import yaml
 from manor import cli
 from manor.cli.projects import deploy
 from manor.compose import encryption
+from manor.compose.desktop_files import DESKTOP_FILES
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, check_metadata
 from manor.deployment.assemble import compose_project, image_volumes, native_project
@@ -142,6 +143,8 @@ def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, 
         for step in steps:
             if "source" in step:
                 files[f"{step['path'][1:]}/logo.png"] = "logo"
+                # A real image is named after its files, and these rules match none of this project's.
+                step["rules"] = [rule for rule in step["rules"] if rule.removeprefix("!/**/") not in DESKTOP_FILES]
             for path in (key for key in step if key.startswith("/config/")):
                 without_extends = step[path].partition("\n")[2]
                 files[path[1:]] = f"{without_extends}executable: /{program}\n"

@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+from manor.delivery.origin import Origin
 from manor.deployment.assemble.provenance import Provenance
 from manor.deployment.deploy import deploy
 from manor.deployment.options import DeployOptions
@@ -15,7 +16,9 @@ def deploy_built(session, release, **given):
         names=[release.name],
         compile=lambda *_: None,
         check=lambda *_: (),
-        provenance=lambda *_: Provenance(directory=Path(), origin=None, deployed={}),
+        provenance=lambda *_: Provenance(
+            directory=Path(), origin=Origin(deployer="tester", deployed_at=0), deployed={}
+        ),
         build=lambda *_: [replace(release, compose=None)],  # its images have no programs to check
     )
     options = DeployOptions(**given)

@@ -23,7 +23,7 @@ class ReportingNodes(Nodes):
             return SimpleNamespace(name="me", role="admin", acts_on=[])
         if path == "/v1/nodes":
             return msgspec.convert({host: {"report": self.report(host)} for host in self.play.machines}, into)
-        return super().get(path)
+        return super().get(path, into)
 
     def report(self, host):
         sandboxes = {"site": {"volumes": ["data"] * self.data(host).exists()}}
