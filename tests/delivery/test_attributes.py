@@ -101,7 +101,8 @@ def dry_run(root, old_hosts, images):
         return {"manifest": [1, 2]}
 
     async def run():
-        service, node = Service(name="verwalter", version="1"), {"report": {"sandboxes": {"site": {"images": images}}}}
+        service = Service(name="verwalter", version="1")
+        node = {"report": {"id": "1", "hostname": "a", "at": 1, "sandboxes": {"site": {"images": images}}}}
         service.get("/v1/nodes", lambda _: dict.fromkeys("abc", node))
         service.get("/v1/status", lambda _: {"hostname": "a"})
         service.get("/v1/health", lambda _: {"ok": True})
