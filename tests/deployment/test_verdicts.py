@@ -113,6 +113,11 @@ def test_a_release_that_could_not_be_measured_fails_the_wait(report):
         report(role("inconclusive", unmeasured=True))
 
 
+def test_so_does_one_that_refuses_its_visitors(report):
+    with pytest.raises(DeployFailed, match="is failing: web refused"):
+        report(role("inconclusive", refuses=True, reason="web refused"))
+
+
 def test_so_does_one_that_hangs(report):
     with pytest.raises(DeployFailed, match="is failing: clients gave up"):
         report(role("inconclusive", hangs=True, reason="clients gave up"))

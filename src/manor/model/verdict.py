@@ -9,6 +9,7 @@ import math
 from typing import Final, Literal
 
 import msgspec
+from msgspec.structs import replace
 
 ERRORS_MIN: Final = 10
 CONFIRMING_ERRORS_MIN: Final = 5
@@ -35,14 +36,22 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
     abandoned: int = 0  # of the requests: the client gave up waiting
     repeats: int = 0  # of a failing URL by one client; neither in `requests` nor in `errors`
     oom_kills: int = 0  # those of the crashes that the out-of-memory killer caused
+    refusals: int = 0  # of the successes: responses with a 4xx status
 
     @property
     def successes(self) -> int:
         return self.requests - self.errors - self.abandoned
 
     @property
+    def served(self) -> int:
+        return max(0, self.successes - self.refusals)
+
+    @property
     def error_share(self) -> float:
         return self.errors / self.requests if self.requests else 0.0
+
+    def with_repeats_as_errors(self) -> Counts:
+        return replace(self, requests=self.requests + self.repeats, errors=self.errors + self.repeats, repeats=0)
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,9 +64,11 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     def __str__(self) -> str:
         old, new = self.old, self.new
         crashes = f"{_describe_crashes(new)} (before: {old.crashes})"
-        if not old.requests and not new.requests:
+        if not old.requests and not new.requests and not new.repeats:
             return f"{self.service}: {crashes}"
         errors = f"{new.errors} of {new.requests} requests failed (before: {old.errors} of {old.requests})"
+        if new.repeats:
+            errors += f", {new.repeats} repeated failures (before: {old.repeats})"
         return f"{self.service}: {errors}, {crashes}"
 
 
@@ -75,6 +86,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     kept_because: str | None = None  # why a worse release was not rolled back
     evidence: list[Evidence] = []
     hangs: bool = False  # it is inconclusive because clearly more clients gave up waiting
+    refuses: bool = False  # it is inconclusive because a service in use now gives only 4xx responses
     unmeasured: bool = False  # it is inconclusive because metrics were missing
     only_reports: bool = False  # if it turns out worse, the rollback is left to an operator
 
@@ -114,11 +126,28 @@ def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 
 
 def has_more_repeats(evidence: Evidence) -> bool:
     """Return whether it would look worse if repeats counted. That is no reason to roll back, but one not to pass."""
-    old, new = (
-        Counts(requests=counts.requests + counts.repeats, errors=counts.errors + counts.repeats)
-        for counts in (evidence.old, evidence.new)
-    )
+    # A baseline in which everything failed would excuse any number of them.
+    old = evidence.old.with_repeats_as_errors() if evidence.old.served else Counts()
+    new = evidence.new.with_repeats_as_errors()
     return evidence.new.repeats > 0 and has_more_errors(old, new)
+
+
+def has_stopped_serving(just_before: Counts, after_update: Counts) -> bool:
+    """Return whether a service served its visitors until the update, and nobody since.
+
+    A client that hammers a broken page, or scans for missing ones, does not make the others' successes stop.
+    """
+    return just_before.served > just_before.repeats and not after_update.served
+
+
+def describe_unserved(service: str, old: Counts, new: Counts) -> str | None:
+    """Say what a service has done instead of serving any request. That is a reason not to pass."""
+    if new.served:
+        return None
+    failures = new.errors + new.repeats
+    if old.served and new.refusals > failures:
+        return f"{service} refused {new.refusals} requests with a 4xx status, and served none (before: {old.served})"
+    return f"{service} failed {failures} requests, and served none" if failures else None
 
 
 def has_more_abandoned(evidence: Evidence) -> bool:

@@ -111,6 +111,17 @@ def test_new_routes_are_reported_only_once_nginx_serves_them(ingress):
     assert ingress.request("new.test")[0] == 403
 
 
+def test_only_4xx_responses_are_refusals(ingress):
+    assert ingress.request("shop.test")[0] == 200
+    lines = [f"shop/web {status} 0.001\n" for status in (302, 400, 400, 404, 499, 500)]
+    (ingress.directory / "requests").write_text("".join(lines))
+    registry = CollectorRegistry()
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    MultiProcessCollector(registry, str(ingress.directory))
+    labels = {"role": "shop", "daemon": "web"}
+    wait_until(lambda: registry.get_sample_value("manor_ingress_refusals_total", labels) == 3)
+
+
 def test_a_repeated_failing_query_is_one_error_and_is_not_stored(ingress):
     assert [ingress.request("shop.test", path)[0] for path in ["/?crash=1", "/"] * 4] == [502, 200] * 4
     registry = CollectorRegistry()

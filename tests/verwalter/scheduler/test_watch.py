@@ -2,6 +2,7 @@
 
 import copy
 from collections import Counter
+from itertools import chain, cycle, repeat
 from types import SimpleNamespace
 
 import pytest
@@ -373,6 +374,75 @@ def test_a_retry_right_after_a_rollback_is_rolled_back_too():
 def test_repeats_count_against_a_pass_only_if_they_are_new(before, is_new):
     evidence = Evidence(service="web", old=Counts(requests=231, repeats=before), new=Counts(requests=163, repeats=70))
     assert (has_more_repeats(evidence), judge_errors(evidence, Counts())) == (is_new, None)
+
+
+def test_a_baseline_without_successes_excuses_no_repeats():
+    assert has_more_repeats(Evidence(service="web", old=Counts(repeats=4), new=Counts(requests=197, repeats=95)))
+
+
+VISITS = Counter(ok=2)
+REPEATS = Counter(repeated=2)
+REFUSALS = Counter(ok=2, refused=2)
+
+
+def deploy_between(before, after):
+    """Deploy v2 between two kinds of samples. The old instances serve for the first seconds."""
+    shop = WatchedProject()
+    shop.web_outcomes = repeat(before)
+    shop.run(14)
+    shop.deploy("v2", "web", update_watch=SHORT)
+    shop.web_outcomes = chain([before] * 4, cycle(after))
+    return shop
+
+
+@pytest.mark.parametrize("after", [REPEATS, REPEATS + REFUSALS], ids=["alone", "beside a scanner"])
+def test_repeats_are_errors_once_a_service_has_stopped_serving(after):
+    shop = deploy_between(VISITS, [after])
+    assert (shop.run(60), shop.verdict.outcome) == ("v1", "rolled back")
+    assert shop.verdict.evidence[0].new.errors >= 30
+
+
+def test_so_they_are_after_an_outage_during_the_watch():
+    shop = deploy_between(VISITS, [REPEATS])
+    shop.run(15)
+    shop.edit = lambda document: report(document, "shop/db", "starting")
+    assert (shop.run(5), shop.verdict.reason) == ("v2", "db is down")
+    shop.edit = lambda document: None
+    assert (shop.run(70), shop.verdict.outcome) == ("v1", "rolled back")
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(VISITS, [*[REPEATS] * 10, VISITS]), (Counter(), [REPEATS]), (VISITS + REPEATS, [REPEATS])],
+    ids=["beside rare visitors", "on a quiet site", "since before the release"],
+)
+def test_a_client_that_hammers_a_broken_page_rolls_nothing_back(before, after):
+    shop = deploy_between(before, after)
+    assert (shop.run(80), shop.verdict.outcome) == ("v2", "inconclusive")
+    assert "repeated failures" in str(shop.verdict.evidence[0])
+
+
+def test_a_release_that_only_fails_does_not_pass_even_if_the_old_one_did_the_same():
+    shop = WatchedProject(failing={"web": 1.0})
+    shop.deploy("v2", "web", update_watch=SHORT)
+    assert (shop.run(80), shop.verdict.outcome) == ("v2", "inconclusive")
+    assert shop.verdict.reason.endswith("requests, and served none")
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "outcome", "refuses"),
+    [
+        (VISITS, [REFUSALS], "inconclusive", True),
+        (Counter(), [REFUSALS], "inconclusive", False),
+        (VISITS, [*[REFUSALS] * 20, VISITS], "passed", False),
+        (VISITS, [Counter()], "passed", False),
+    ],
+    ids=["every visitor", "a scanner on a quiet site", "a scanner beside visitors", "no requests"],
+)
+def test_a_release_that_only_refuses_is_reported(before, after, outcome, refuses):
+    shop = deploy_between(before, after)
+    assert (shop.run(80), shop.verdict.outcome, shop.verdict.refuses) == ("v2", outcome, refuses)
+    assert ("with a 4xx status" in (shop.verdict.reason or "")) == (outcome == "inconclusive")
 
 
 def hang(document):

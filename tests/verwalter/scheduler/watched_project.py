@@ -12,7 +12,7 @@ from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
 from manor.model.ingress.hangs import HUNG, STALLED
-from manor.model.ingress.outcomes import METRIC, OUTCOMES
+from manor.model.ingress.outcomes import METRIC, OUTCOMES, REFUSALS_METRIC
 from manor.model.role_state import RoleState
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
@@ -119,6 +119,7 @@ class WatchedProject:
                     counts = next(self.web_outcomes, counts)
                 for outcome in (*OUTCOMES, HUNG, STALLED):
                     self._totals[labels_of(METRIC, role="shop", daemon=service, outcome=outcome)] += counts[outcome]
+                self._totals[labels_of(REFUSALS_METRIC, role="shop", daemon=service)] += counts["refused"]
         ids = Columns(list(self._totals)).ids(self._store.table)
         self._store.append(now, ids, np.array(list(self._totals.values()), float))
         self._store.seal_full()

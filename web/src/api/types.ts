@@ -179,6 +179,7 @@ export type Counts = {
   abandoned?: number
   repeats?: number
   oom_kills?: number
+  refusals?: number
 }
 
 export type CrashLoop = {
@@ -958,6 +959,7 @@ export type Verdict = {
   kept_because?: string | null
   evidence?: Array<Evidence>
   hangs?: boolean
+  refuses?: boolean
   unmeasured?: boolean
   only_reports?: boolean
 }

@@ -78,7 +78,7 @@ class Judged(msgspec.Struct, frozen=True):
         if verdict.outcome == "watching":
             comparison = f"the cluster compares it with {verdict.compared_with}{_describe_limit(verdict)}"
             return Waiting(f"the verdict on {version}; {comparison}", within_s=math.inf)
-        evidence = [verdict.reason or ""] if verdict.hangs else failures
+        evidence = [verdict.reason or ""] if verdict.hangs or verdict.refuses else failures
         if evidence and verdict.outcome == "inconclusive":
             return Failed(
                 f"{project}: {version} is failing: {visible(evidence[0])}\n"

@@ -8,6 +8,8 @@ Paths that have served nobody may always have been broken, so a client's request
 
 The errors of the ingress itself, as during a boot or an outage, say nothing about a page. So a failure can only repeat
 one with the same cause, and a success ends the failures of all causes.
+
+This history is lost when the ingress restarts, so the watch overrules it for a service that has stopped serving.
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ from manor.model.ingress.versions import VersionHistory
 
 OUTCOMES: Final = ("ok", "error", "repeated", "abandoned")
 METRIC: Final = "manor_ingress_outcomes_total"
+# Those of the `ok` requests that got a 4xx response.
+REFUSALS_METRIC: Final = "manor_ingress_refusals_total"
 _VISITS_MAX: Final = 4_096
 _PATHS_MAX: Final = 4_096
 # So many new paths must have served a client, to show that such paths usually do.
@@ -148,6 +152,16 @@ class OutcomeCounter:
 
     def _walk(self, request: LoggedRequest) -> _Walk:
         return _remember(self._walks, hash((request.service, request.client)), _Walk(), _VISITS_MAX)
+
+
+def count_refusals(heads: Mapping[bytes, int]) -> collections.Counter[str]:
+    """Count the 4xx responses of each service. `heads` says how often each head occurs."""
+    refusals = collections.Counter[str]()
+    for head, count in heads.items():
+        request = parse_request(head)
+        if request is not None and request.status.startswith(b"4") and request.status != CLIENT_LEFT:
+            refusals[request.service] += count
+    return refusals
 
 
 def _path_key(request: LoggedRequest) -> int:

@@ -18,7 +18,7 @@ from typing import Final
 from manor.model.ingress.failures import FailureCounts
 from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.ingress.log_lines import sample_requests
-from manor.model.ingress.outcomes import METRIC, OUTCOMES, OutcomeCounter
+from manor.model.ingress.outcomes import METRIC, OUTCOMES, REFUSALS_METRIC, OutcomeCounter, count_refusals
 from manor.verwalter.ingress.access_log import AccessLog, Batch
 from manor.verwalter.ingress.probes import POLL_INTERVAL_S, Prober
 
@@ -77,16 +77,20 @@ def count_requests(
     counter_of, histogram_of = functools.cache(requests.labels), functools.cache(durations.labels)
     outcomes = Counter(METRIC, "HTTP requests outside maintenance, by outcome.", ["role", "daemon", "outcome"])
     outcome_of = functools.cache(outcomes.labels)
+    refusals = Counter(REFUSALS_METRIC, "4xx responses outside maintenance.", ["role", "daemon"])
+    refusals_of = functools.cache(refusals.labels)
     outcome_counter = OutcomeCounter()
     for block, hangs in itertools.chain(first_event, events):
         heads, texts, rest = _split_lines(rest + block)
         counts, batch = _group_lines(heads, texts)
         by_outcome = outcome_counter.count(heads, texts, versions, time.monotonic(), in_maintenance)
         by_outcome.update(hangs)
+        refused = count_refusals(counts)
         prober.record(sample_requests(heads, texts), time.monotonic())
         for service in {service for service, _ in by_outcome if service not in in_maintenance}:
             with contextlib.suppress(ValueError, OSError):
                 # All series start together, because `increase` misses the first sample of each.
+                refusals_of(*service.split("/")).inc(refused[service])
                 for outcome in (*OUTCOMES, HUNG, STALLED):
                     outcome_of(*service.split("/"), outcome).inc(by_outcome[service, outcome])
         if access_log is not None:

@@ -27,7 +27,7 @@ _OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption
 _METRICS_AWAITED_MS: Final = 600_000
 _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
-# A release may take this long over its first requests without counting as hung.
+# A release may take this long over its first requests without counting as hung, or as serving nobody.
 _WARM_UP_MS: Final = 30_000
 
 
@@ -69,6 +69,7 @@ def gather_evidence(role: RoleRound, watch: Watch) -> list[Evidence] | None:
     new = watch_queries.current_counts(role, watch)
     if old is None or new is None:
         return None
+    new = _count_repeats(role, watch, new)
     affected = filter(new.__contains__, watch_pauses.affected_daemons(role, watch.changed))
     return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
 
@@ -94,6 +95,26 @@ def conclude(
         watch.baseline.counts = {}
         role.state.previous_watch = None
     role.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
+
+
+def _stopped_serving(role: RoleRound, watch: Watch) -> set[str]:
+    return {
+        daemon
+        for daemon, counts in watch_queries.counts_after_update(role, watch).items()
+        if rule.has_stopped_serving(watch.baseline.just_before.get(daemon, Counts()), counts)
+    }
+
+
+def _count_repeats(role: RoleRound, watch: Watch, counts: dict[str, Counts]) -> dict[str, Counts]:
+    """Turn repeats into errors for the services that have stopped serving.
+
+    An ingress that has restarted takes every failing page for one that never worked.
+    """
+    since = watch_queries.after_update_ts(watch)
+    if since is None or role.now - since < _WARM_UP_MS:
+        return counts
+    stopped = _stopped_serving(role, watch) & counts.keys()
+    return counts | {daemon: counts[daemon].with_repeats_as_errors() for daemon in stopped}
 
 
 def _changed_behind(role: RoleRound, watch: Watch) -> dict[str, list[str]]:
@@ -130,7 +151,7 @@ def _confirmed_finding(role: RoleRound, watch: Watch, evidence: Sequence[Evidenc
 def _findings(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> Iterator[_Finding]:
     waited_ms = role.now - (watch.suspected_ts or role.now)
     by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
-    later = watch_queries.counts_since_suspicion(role, watch)
+    later = _count_repeats(role, watch, watch_queries.counts_since_suspicion(role, watch))
     exposure = _exposure(role)
     for one in evidence:
         if reason := _judge_crashes(role, watch, one):
@@ -258,9 +279,26 @@ def _end_if_due(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     if role.now < until:
         return
     doubt = _find_doubt(role, watch, evidence)
+    refuses = _refuses_visitors(role, watch)
     hangs = any(map(rule.has_more_abandoned, evidence or ()))
-    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs)
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs, refuses=refuses)
     conclude(role, watch, "inconclusive" if doubt else "passed", doubt, evidence)
+
+
+def _refuses_visitors(role: RoleRound, watch: Watch) -> bool:
+    """Return whether a service in use now only refuses. A new login does that too, so it rolls nothing back."""
+    counts = watch_queries.counts_after_update(role, watch)
+    stopped = _stopped_serving(role, watch).intersection(watch_pauses.affected_daemons(role, watch.changed))
+    return any(counts[daemon].refusals >= rule.ERRORS_MIN for daemon in stopped)
+
+
+def _why_unserved(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> str | None:
+    after_update = watch_queries.counts_after_update(role, watch)
+    for compared in evidence:
+        for counts in (compared.new, after_update.get(compared.service, Counts())):
+            if reason := rule.describe_unserved(compared.service, compared.old, counts):
+                return reason
+    return None
 
 
 def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> str | None:
@@ -271,6 +309,8 @@ def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | No
     unresponsive = watch_queries.hanging_daemons(role, watch.requests_ts)
     if stalled := unresponsive.intersection(watch_pauses.affected_daemons(role, watch.changed)):
         return f"{min(stalled)} stopped responding"
+    if unserved := _why_unserved(role, watch, evidence or ()):
+        return unserved
     doubtful = next(filter(rule.is_doubtful, evidence or ()), None)
     if doubtful is not None:
         return f"too little evidence against {doubtful.service}"

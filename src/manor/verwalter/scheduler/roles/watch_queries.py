@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from manor.model.ingress.hangs import HUNG, STALLED
-from manor.model.ingress.outcomes import METRIC
+from manor.model.ingress.outcomes import METRIC, REFUSALS_METRIC
 from manor.model.role_state import Baseline, Watch
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import OPTIONAL_QUERY
@@ -20,6 +20,8 @@ from manor.model.verdict import Counts
 
 SAMPLE_MS: Final = 2_000  # cantal's interval
 _JUST_BEFORE_MS: Final = 10_000
+# The old instances' last responses are counted a little after the update.
+_DRAIN_MS: Final = 5_000
 _STRIDE_MS: Final = 600_000  # a long watch looks back between one and two of these
 
 
@@ -35,7 +37,7 @@ def watch_queries(role: RoleRound) -> dict[str, str]:
     watch = role.state.watch
     if watch is None or watch.verdict.outcome != "watching":
         return {}
-    queries = _current(role, watch) | _confirming(role, watch)
+    queries = _current(role, watch) | _confirming(role, watch) | _after_update(role, watch)
     if watch.baseline.counts is None:
         whole, last = _baseline(role, watch.baseline)
         queries |= whole | last
@@ -47,7 +49,7 @@ def measure_baseline(role: RoleRound, baseline: Baseline) -> None:
     whole, last = (_read(role, queries, None) for queries in _baseline(role, baseline))
     if whole is not None and last is not None and role.now >= baseline.until_ts + 2 * SAMPLE_MS:
         baseline.counts = whole
-        baseline.just_before = {daemon: counts for daemon, counts in last.items() if counts.errors}
+        baseline.just_before = {daemon: counts for daemon, counts in last.items() if counts.requests}
 
 
 def current_counts(role: RoleRound, watch: Watch) -> dict[str, Counts] | None:
@@ -57,6 +59,19 @@ def current_counts(role: RoleRound, watch: Watch) -> dict[str, Counts] | None:
 
 def counts_since_suspicion(role: RoleRound, watch: Watch) -> dict[str, Counts]:
     return _read(role, _confirming(role, watch), None) or {}
+
+
+def counts_after_update(role: RoleRound, watch: Watch) -> dict[str, Counts]:
+    """Return the counts of the requests that only the new release can have got."""
+    return _read(role, _after_update(role, watch), None) or {}
+
+
+def after_update_ts(watch: Watch) -> int | None:
+    """Return since when `counts_after_update` counts; None during the update or a pause."""
+    if watch.requests_ts is None or watch.verdict.until is None:
+        return None
+    updated_ts = watch.verdict.until - watch.settings.seconds * 1000
+    return max(watch.requests_ts, updated_ts + _DRAIN_MS)
 
 
 def hanging_daemons(role: RoleRound, since: int | None, outcomes: Sequence[str] = (HUNG, STALLED)) -> set[str]:
@@ -92,14 +107,22 @@ def _confirming(role: RoleRound, watch: Watch) -> dict[str, str]:
     return {} if watch.suspected_ts is None else _requests(role, _open_period(role, watch.suspected_ts))
 
 
+def _after_update(role: RoleRound, watch: Watch) -> dict[str, str]:
+    since = after_update_ts(watch)
+    return {} if since is None else _requests(role, _open_period(role, since))
+
+
 def _open_period(role: RoleRound, since: int) -> _Period:
     until = since + _STRIDE_MS * (1 + max(0, role.now - since) // _STRIDE_MS)
     return _Period(max(since, until - 2 * _STRIDE_MS), until)
 
 
 def _requests(role: RoleRound, period: _Period) -> dict[str, str]:
-    selector = f'{METRIC}{{role="{role.name}",sandbox=""}}'  # a container's own series have a sandbox
-    return {_name(role, "requests", period): f"sum by (daemon, outcome) (increase({selector}{period}))"}
+    selector = f'{{role="{role.name}",sandbox=""}}'  # a container's own series have a sandbox
+    outcomes = f"sum by (daemon, outcome) (increase({METRIC}{selector}{period}))"
+    refusals = f"sum by (daemon) (increase({REFUSALS_METRIC}{selector}{period}))"
+    query = f'{outcomes} or label_replace({refusals}, "outcome", "refused", "daemon", ".*")'
+    return {_name(role, "requests", period): query}
 
 
 def _crashes(role: RoleRound, period: _Period) -> dict[str, str]:
@@ -136,6 +159,7 @@ def _read(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[st
             abandoned=total["abandoned"],
             errors=total["error"],
             repeats=total["repeated"],
+            refusals=total["refused"],
             crashes=max(total["crashes"], total["oom_kills"]),  # an older lithos counts only the latter
             oom_kills=total["oom_kills"],
         )
