@@ -64,11 +64,13 @@ def check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project):
     options = {"cwd": project, "env": os.environ | user.environ, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, text=True, **options) as deployment:
         try:
-            assert any("because the schema of db has changed" in line for line in deployment.stdout)
+            assert any(
+                "because the schema or migration history of db has changed" in line for line in deployment.stdout
+            )
         finally:
             deployment.kill()
     rollback = subprocess.run([user.program, "rollback"], text=True, check=True, **options)
-    assert "the schema of db has changed since v1" in rollback.stdout
+    assert "the schema or migration history of db has changed since v1" in rollback.stdout
 
 
 @contextlib.contextmanager

@@ -7,7 +7,14 @@ import pytest
 
 from manor.client.conditions.rollout import Observation, Rollout, Trouble
 from manor.client.connection import Connection
+from manor.delivery.progress import JsonDisplay
+from manor.deployment.execute import follow
 from manor.deployment.plan import schema_change
+from manor.deployment.release import DeployFailed
+from manor.deployment.session import Session
+from manor.lithos.formats.master_config import MasterConfig
+from manor.lithos.network.pauses import track_pauses
+from manor.model.network.service_map import ServiceMap
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
 from tests.verwalter.scheduler.simulated_cluster import answer_to, images
@@ -32,6 +39,7 @@ SHOP = {
 UNHEALTHY = {"state": "starting", "error": "status 1"}
 HANGING = {"state": "starting", "open_ports": {}}
 AT_LOCALHOST = {"state": "starting", "open_ports": {"loopback": [8000]}}
+CRASHED = {"state": "waiting", "crashed_after_ms": 3_000, "exit_status": 3}
 MIGRATED = {"schemas": {"db": "second"}}
 
 
@@ -49,6 +57,7 @@ class Shop(WatchedProject):
             for instance in ((node.get("report") or {}).get("instances") or {}).values():
                 if instance["image"].startswith("web."):
                     instance["open_ports"] = {"reachable": [8000]}
+                    instance["listening"] = True
                 instance.update(self.reported.get(instance["image"], {}))
 
     def deploy_web(self, version="v2", **process):
@@ -64,20 +73,75 @@ class Shop(WatchedProject):
     def role(self):
         return describe_roles(Schedule(self.play.schedule), {}, ())["shop"]
 
+    def seconds_held(self):
+        """Run until the leader or a node's own clock ends the pause of web, and return how long that took."""
+        began_at = self.play.now
+        holds = {}
+        for _ in self.play.rounds(3):
+            now_s = self.play.now / 1000
+            if any(hold.ends_at <= now_s for hold in holds.values()):
+                break
+            services = msgspec.convert(self.play.schedule["network"], ServiceMap)
+            holds = track_pauses(MasterConfig(), services, holds, now_s)
+            if not holds:
+                break
+        return (self.play.now - began_at) / 1000
 
+
+@pytest.mark.parametrize("old_start_s", [2, 17, 28])
 @pytest.mark.parametrize("fault", [UNHEALTHY, HANGING, AT_LOCALHOST])
-def test_a_successor_that_is_not_ready_is_rolled_back_while_requests_wait(fault):
+def test_a_successor_that_is_not_ready_is_rolled_back_while_requests_wait(fault, old_start_s):
     shop = Shop()
-    shop.reported["web.v2"] = fault
+    shop.reported |= {"web.v1": {"start_ms": 1000 * old_start_s}, "web.v2": fault}
     shop.deploy_web()
-    started_at = shop.run_until("web.v2")
-    assert 5_000 < shop.run_until("web.v1") - started_at < 20_000
+    shop.run_until("web.v2")
+    assert 5 < shop.seconds_held() < 45
+    assert "web.v1" in images(shop.play) and shop.role.ready == shop.role.wanted
     assert shop.state.failed["v2"].reason.endswith("; the rollback is safe, because the schema of db is unchanged")
 
 
+def test_a_successor_gets_all_of_max_wait_without_a_warning():
+    shop = Shop()
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    assert not any(shop.state.failed or shop.role.update.kept_because for _ in shop.play.rounds(28 / 60))
+    del shop.reported["web.v2"]
+    assert shop.run(20) == "v2"
+
+
+def test_requests_keep_waiting_while_a_busy_node_observes_the_data():
+    shop = Shop()
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.run(28)
+    observed, shop.data = shop.data, None
+    shop.run(9)
+    shop.data = observed
+    shop.seconds_held()
+    assert "web.v1" in images(shop.play) and shop.role.ready == shop.role.wanted
+
+
+@pytest.mark.parametrize(
+    ("max_wait_s", "seen", "held_s"), [(30, MIGRATED, 30), (30, {"work": "it is migrating"}, 50), (10, {}, 10)]
+)
+def test_the_pause_is_extended_once_and_only_for_a_rollback_that_may_come(max_wait_s, seen, held_s):
+    shop = Shop(SHOP | {"pause_max_wait": max_wait_s})
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= seen
+    assert shop.seconds_held() == pytest.approx(held_s, abs=3)
+
+
 OBSTACLES = [
-    (MIGRATED, {}, "the schema of db has changed"),
-    ({"schemas": {"db": "first", "uploads/new.db": "x"}}, {}, "the schema of uploads/new.db has changed"),
+    (MIGRATED, {}, "the schema or migration history of db has changed"),
+    (
+        {"schemas": {"db": "first", "uploads/new.db": "x"}},
+        {},
+        "the schema or migration history of uploads/new.db has changed",
+    ),
     ({"rewritten": "a file was rewritten"}, {}, "a file was rewritten"),
     ({"schemas": {}, "unobserved": "db has no client"}, {}, "db has no client"),
     ({"file_doubt": "it holds another store"}, {}, "it holds another store"),
@@ -96,7 +160,7 @@ def test_otherwise_it_stays_and_the_command_names_the_rollback_before_a_request_
     shop.deploy_web(**process)
     shop.run_until("web.v2")
     shop.data = None if seen is None else shop.data | seen
-    shop.run(27)
+    shop.run(29)
     events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
     [trouble] = [event for event in events if isinstance(event, Trouble)]
     assert trouble.cause.endswith(reason if seen is not None else "the nodes have yet to observe the data")
@@ -193,7 +257,7 @@ def test_a_schema_that_changes_late_in_the_watch_counts():
     assert (shop.run(60), shop.verdict.only_reports) == ("v2", False)
     shop.data = MIGRATED
     shop.failing = {"web.v2": 1}
-    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema of db has changed")
+    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema or migration history of db has changed")
 
 
 @pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v2"), ({"unobserved": "db has no client"}, "v1")])
@@ -250,10 +314,10 @@ def test_a_successor_at_work_is_rolled_back_when_that_ends(fault):
 
 def test_a_long_interval_of_the_check_delays_neither_the_decision_nor_the_old_release():
     shop = Shop()
-    shop.reported = {"web.v1": {"start_ms": 30_000, "passed_first_check": True}, "web.v2": UNHEALTHY}
+    shop.reported = {"web.v1": {"start_ms": 60_000, "passed_first_check": True}, "web.v2": UNHEALTHY}
     shop.deploy_web()
     started_at = shop.run_until("web.v2")
-    assert shop.run_until("web.v1") - started_at < 23_000
+    assert shop.run_until("web.v1") - started_at < 36_000
     assert shop.play.schedule["network"]["services"]["shop/web"]["expected_ports"]["web-a"]["inherited"] == [8000]
 
 
@@ -279,8 +343,20 @@ def test_a_release_is_not_rolled_back_across_the_migration_of_the_one_before():
     assert (shop.run(60), shop.verdict.fallback, shop.verdict.kept_because) == (
         "v3",
         "v1",
-        "the schema of db has changed",
+        "the schema or migration history of db has changed",
     )
+
+
+@pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v3"), ({}, "v1")])
+def test_a_release_is_not_rolled_back_across_the_migration_of_a_failed_update(seen, version):
+    shop = Shop(failing={"web.v3": 0.5})
+    shop.reported["web.v2"] = CRASHED
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= seen
+    assert shop.run(60) == "v1"
+    shop.deploy_web("v3")
+    assert shop.run(90) == version
 
 
 class Agent:
@@ -292,6 +368,10 @@ class Agent:
     def get(self, path, into=object):
         self._shop.run(1)
         responses = {"/v1/schedule": {"data": self._shop.play.schedule}, "/v1/status": {"leader": {"hostname": "n1"}}}
+        responses |= {
+            "/v1/roles": {"shop": msgspec.to_builtins(self._shop.role)},
+            "/v1/problems": {"at": 0, "problems": []},
+        }
         return msgspec.convert(responses[path], into)
 
 
@@ -300,7 +380,7 @@ class Agent:
     [
         ("v1", {}, "shop: the schema of db has not changed since v1"),
         ("v1", {"missing_ledger": "why"}, "shop: the schema of db has not changed since v1; but why"),
-        ("v1", MIGRATED, "warning: shop: the schema of db has changed since v1"),
+        ("v1", MIGRATED, "warning: shop: the schema or migration history of db has changed since v1"),
         (
             "v1",
             {"schemas": {}, "unobserved": "why"},
@@ -316,3 +396,24 @@ def test_manor_rollback_compares_the_schema_as_it_is_now(monkeypatch, target, se
     shop.data |= seen
     monkeypatch.setattr(Connection, "_send_action", lambda _, action: answer_to(shop.play, **action))
     assert schema_change.describe_schema_since(Connection(Agent(shop)), "shop", target).startswith(line)
+
+
+@pytest.mark.parametrize(
+    ("seen", "last_line"),
+    [
+        ({}, "shop stays on v1.*"),
+        (MIGRATED, "warning: shop: the schema or migration history of db has changed since v1.* deploy a fix .*"),
+        ({"schemas": {}, "unobserved": "why"}, "shop: it is not known whether the schema has changed since v1: why"),
+    ],
+)
+def test_a_deployment_says_that_a_crash_was_rolled_back_onto_a_changed_schema(monkeypatch, seen, last_line):
+    shop = Shop()
+    shop.reported["web.v2"] = CRASHED
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= seen
+    assert shop.run(30) == "v1"
+    monkeypatch.setattr(Connection, "_send_action", lambda _, action: answer_to(shop.play, **action))
+    monkeypatch.setattr(follow, "process_log_lines", lambda *_: "")
+    with pytest.raises(DeployFailed, match=f"\n{last_line}$"):
+        follow.follow_releases(Session(Connection(Agent(shop)), JsonDisplay()), {"shop": "v2"})

@@ -96,7 +96,18 @@ class _Follower:
         lines = process_log_lines(
             self._session.connection.agent, trouble.role, role.nodes, trouble.processes, self._since_ms
         )
-        return f"{trouble.role}: {cause}{lines}" + (f"\n{trouble.remedy}" if trouble.remedy else "")
+        warning = self._check_schema(trouble.role, role) if trouble.is_final else None
+        return "\n".join(filter(None, [f"{trouble.role}: {cause}{lines}", trouble.remedy, warning]))
+
+    def _check_schema(self, project: str, role: RoleInfo) -> str | None:
+        """Return a warning about the data that a rollback leaves. A crash is rolled back whatever it has migrated."""
+        from manor.deployment.plan.schema_change import describe_leftover_migration
+
+        target = self._targets[project]
+        if target not in role.failed_versions or role.destination is None or role.destination == target:
+            return None
+        warning = describe_leftover_migration(self._session.connection.agent, project, role.destination)
+        return warning and visible(warning)
 
 
 def _list_instances(snapshot: ClusterSnapshot) -> list[InstanceInfo]:

@@ -1,4 +1,4 @@
-"""Tell whether a project's schema has changed since the target of a rollback."""
+"""Tell whether a project's schema has changed since the target of a rollback, or during an update that failed."""
 
 from __future__ import annotations
 
@@ -19,6 +19,9 @@ from manor.model.rules.rollback_safety import describe_schema_change
 # A site may be down meanwhile.
 _OBSERVED_WITHIN_S: Final = 4.0
 
+# After a failed update, nothing waits for the command, so the nodes get all the time that the leader gives them.
+_OBSERVED_AFTERWARDS_WITHIN_S: Final = 15.0
+
 
 def describe_schema_since(reads: Connection, project: str, target: str) -> str | None:
     """Have the nodes take the fingerprints, and return a line about them. None for a project without volumes."""
@@ -27,10 +30,27 @@ def describe_schema_since(reads: Connection, project: str, target: str) -> str |
         return None
     left = state.left_data.get(target)
     if left is not None and state.data_check is not None:
-        return _compare(project, target, left, _observe(reads.agent, project, state.data_check.latest.id))
+        now = _observe(reads.agent, project, state.data_check.latest.id, _OBSERVED_WITHIN_S)
+        return _compare(project, target, left, now)
     if any(setup.volumes for slot in state.slots.values() for setup in slot.daemons.values()):
         return f"{project}: it is not known whether the schema has changed since {target}, which has no fingerprint"
     return None
+
+
+def describe_leftover_migration(agent: Client, project: str, restored: str) -> str | None:
+    """Return a warning if a failed update has left the restored release a changed schema, or may have."""
+    try:
+        state = fetch_schedule(agent).state_of(project)
+    except ClientError:  # which must not hide why the update has failed
+        return None
+    left = None if state is None else state.left_data.get(restored)
+    if state is None or state.data_check is None or left is None or not left.schemas:
+        return None
+    now = _observe(agent, project, state.data_check.latest.id, _OBSERVED_AFTERWARDS_WITHIN_S)
+    if describe_schema_change(left, now):
+        remedy = f"If {restored} fails, deploy a fix that works with the migrated data, or restore a backup."
+        return f"{_compare(project, restored, left, now)}. {remedy}"
+    return _compare(project, restored, left, now) if now.unobserved and not left.unobserved else None
 
 
 def _compare(project: str, target: str, left: LeftData, now: DataObservation) -> str:
@@ -46,13 +66,13 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
     return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}{caveat}"
 
 
-def _observe(agent: Client, project: str, last_id: str) -> DataObservation:
+def _observe(agent: Client, project: str, last_id: str, within_s: float) -> DataObservation:
     with contextlib.suppress(ClientError, WaitFailed):
         result = Connection(agent).submit(ObserveData(role=project))
         if result and result.ok:
             connection = Connection(agent)
             condition = partial(_observed, project, last_id)
-            return connection.wait(condition, within_s=_OBSERVED_WITHIN_S, every_s=FAST_POLL_S, unknown_within_s=0)
+            return connection.wait(condition, within_s=within_s, every_s=FAST_POLL_S, unknown_within_s=0)
     return DataObservation(unobserved="the nodes did not take a fingerprint in time")
 
 

@@ -58,7 +58,7 @@ def describe_schema_change(left: LeftData, now: DataObservation) -> str | None:
     if not now.unobserved:
         names |= left.schemas.keys()
     changed = sorted(name for name in names if left.schemas.get(name) != now.schemas.get(name))
-    return f"the schema of {', '.join(changed)} has changed" if changed else None
+    return f"the schema or migration history of {', '.join(changed)} has changed" if changed else None
 
 
 def update_commands(role: RoleRound) -> list[str]:

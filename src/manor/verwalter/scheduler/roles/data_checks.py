@@ -14,7 +14,15 @@ from msgspec.structs import replace
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
 from manor.model.role_state import DataCheck, LeftData, Update
 from manor.model.rules.role import RoleRound
-from manor.model.rules.rollback_safety import Assessment, Safety, assess, find_doubt, update_commands, written_volumes
+from manor.model.rules.rollback_safety import (
+    Assessment,
+    Safety,
+    assess,
+    describe_schema_change,
+    find_doubt,
+    update_commands,
+    written_volumes,
+)
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
@@ -104,7 +112,7 @@ def _begin(role: RoleRound, update: Update) -> None:
     state = role.state
     if state.data_check is not None and state.data_check.baseline:
         _add_findings(role, doubt="the files were not checked after an earlier update")
-    kept = {state.previous, *state.earlier[-role.declaration.keep_versions :]}
+    kept = {state.version, state.previous, *state.earlier[-role.declaration.keep_versions :]}
     state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
     release = role.versions.usable.get(state.slots[update.target].version)
     is_compose = release is not None and release.project is not None
@@ -138,7 +146,10 @@ def _collect(role: RoleRound) -> None:
         return
     update = state.update
     if check.pending == check.baseline and update is not None and update.id == check.update:
-        state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
+        left = state.left_data.get(state.version)
+        # A release that was restored after a migration is not known to work with it, so its first record stays.
+        if left is None or not describe_schema_change(left, observation):
+            state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
         _add_findings(role, doubt=find_doubt(role, update, observation))
     _add_findings(role, rewritten=observation.rewritten)
     if check.baseline and check.stage == "ended":

@@ -42,7 +42,7 @@ from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
-from manor.verwalter.scheduler.roles.unready_successors import awaits_fix
+from manor.verwalter.scheduler.roles.unready_successors import awaits_fix, pause_limit_s
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 from manor.volumes.stores import Succession
@@ -297,7 +297,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     daemons = role.declaration.daemons
     return {
         name: {
-            "max_wait_s": release.max_wait_s,
+            "max_wait_s": pause_limit_s(role, name, release.max_wait_s),
             "clients": [f"{role.name}/{client}" for client in sorted(daemons) if name in daemons[client].after],
             **({"is_on_trial": True} if awaits_availability(role, name) else {}),
         }

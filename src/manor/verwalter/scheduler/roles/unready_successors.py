@@ -1,7 +1,8 @@
 """Roll back a successor on a volume that does not become ready, if the old release can still read the data.
 
-A paused service is given up while the waiting requests can still be served. If the rollback is not known to be safe,
-the update records why, and `rollout.py` goes on waiting.
+The successor of a paused service gets all of `max-wait`. The pause is extended while its rollback is being decided, and
+begins again for the old release, so the waiting requests are still served. If the rollback is not known to be safe, the
+update records why before they fail, and `rollout.py` goes on waiting.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import MAX_WAIT_S
 from manor.model.responses import Phase
 from manor.model.role_state import Update
@@ -24,14 +26,11 @@ from manor.model.rules.starts import (
 )
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
 
-# Besides the old release's start: the two stops, of which one may last its whole grace period, and the observation.
-_ROLLBACK_TAKES_MS: Final = 14_000
+# Enough for a busy node to launch the successor, to observe the data, and to receive the decision.
+_DECISION_TAKES_S: Final = 20
 
-# A predecessor that passed its first health check is taken to have started within this time.
-_ASSUMED_START_MS: Final = 8_000
-
-# The user is told this long before the first request fails.
-_NOTICE_MS: Final = 8_000
+# The data is first observed this long before `max-wait` ends, so that the user is told before a request fails.
+_NOTICE_MS: Final = 10_000
 
 # Even a busy node has observed the data by then.
 _OBSERVATION_TAKES_MS: Final = 6_000
@@ -42,7 +41,9 @@ _RETRY_SHARE: Final = 0.1
 
 class _Overdue(NamedTuple):
     daemon: str
-    fault: str
+
+    # Empty while it still has time to start.
+    fault: str = ""
 
     # Why it is not given up yet, although requests are about to fail.
     kept_because: str = ""
@@ -53,7 +54,8 @@ def find_safe_rollback(role: RoleRound) -> str | None:
     update = role.state.update
     assert update is not None
     is_judged = role.incoming_version is not None and not update.rollback
-    overdue = min(_overdue(role, update), key=lambda late: late.kept_because, default=None) if is_judged else None
+    candidates = _overdue(role, update) if is_judged else ()
+    overdue = min(candidates, key=lambda late: (late.kept_because, not late.fault), default=None)
     if overdue is None:
         forget_unready(update)
         return None
@@ -70,11 +72,24 @@ def find_safe_rollback(role: RoleRound) -> str | None:
         _await_observation(role, update)
         return None
     if assessment.safety is Safety.SAFE:
-        return f"{overdue.fault}; the rollback is safe, because {assessment.reason}"
+        forget_unready(update)
+        return f"{overdue.fault}; the rollback is safe, because {assessment.reason}" if overdue.fault else None
     update.kept_because = assessment.reason
     update.awaits_data = assessment.safety is Safety.BUSY
     role.wake(role.now + FRESH_MS)
     return None
+
+
+def pause_limit_s(role: RoleRound, daemon: str, max_wait_s: int) -> int:
+    """Return how long connections wait for a daemon to start: longer, while a safe rollback may still serve them."""
+    update = role.state.update
+    left = role.state.left_data.get(role.state.version)
+    if update is None or update.rollback or left is None or left.doubt or max_wait_s < MAX_WAIT_S:
+        return max_wait_s
+    is_kept = update.kept_because is not None and not update.awaits_data
+    if is_kept or not _is_awaited(role, update, daemon) or not role.placed(daemon, update.target):
+        return max_wait_s
+    return min(max_wait_s + _DECISION_TAKES_S, MAX_WAIT_S_MAX)
 
 
 def forget_unready(update: Update) -> None:
@@ -127,8 +142,8 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
         if not writable_volumes(role, daemon):
             continue
         limit_ms = _start_limit_ms(role, update, daemon)
-        is_awaited = daemon in update.predecessors and stops_first(role, daemon)
-        notice_ms = min(limit_ms, _max_wait_ms(role, update) - _NOTICE_MS) if is_awaited else limit_ms
+        max_wait_ms = _max_wait_ms(role, update)
+        notice_ms = min(limit_ms, max_wait_ms - _NOTICE_MS) if _is_awaited(role, update, daemon) else limit_ms
         for host, instance in reported_instances(role, daemon, update.target):
             if instance.state != "starting":
                 continue
@@ -139,21 +154,30 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
                 remedy = "if it only needs longer, give its health check a `start_period`"
                 yield _Overdue(daemon, f"{daemon} on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}")
             elif role.now >= instance.since + notice_ms:
-                yield _Overdue(daemon, "", f"it gets {limit_ms // 1000} s to start")
+                reason = f"it gets {limit_ms // 1000} s to start" if limit_ms > max_wait_ms else ""
+                yield _Overdue(daemon, kept_because=reason)
+
+
+def _is_awaited(role: RoleRound, update: Update, daemon: str) -> bool:
+    """Return whether requests wait for the daemon's successor on its volume."""
+    return daemon in update.predecessors and stops_first(role, daemon) and bool(writable_volumes(role, daemon))
 
 
 def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
     """Return how long a successor may take. Only one for which requests wait gets less than `up-timeout`."""
     up_timeout_ms = int(role.declaration.update.up_timeout * 1000)
-    predecessor = update.predecessors.get(daemon)
-    if predecessor is None or not stops_first(role, daemon):
+    if not _is_awaited(role, update, daemon):
         return up_timeout_ms
-    start_ms = min(predecessor.start_ms, _ASSUMED_START_MS) if predecessor.passed_first_check else predecessor.start_ms
-    in_time_ms = _max_wait_ms(role, update) - _ROLLBACK_TAKES_MS - start_ms
-    return min(up_timeout_ms, max(in_time_ms, slowest_start_ms(start_ms, has_volume=True)))
+    limit_ms = _max_wait_ms(role, update)
+    predecessor = update.predecessors[daemon]
+    # A service that always needs longer could otherwise never be deployed.
+    if predecessor.start_ms > limit_ms and not predecessor.passed_first_check:
+        limit_ms = slowest_start_ms(predecessor.start_ms, has_volume=True)
+    return min(up_timeout_ms, limit_ms)
 
 
 def _max_wait_ms(role: RoleRound, update: Update) -> int:
     """Return how long requests wait. A shorter setting than the default does not shorten a start."""
     release = role.versions.usable.get(role.state.slots[update.target].version)
-    return 1000 * max(MAX_WAIT_S, 0 if release is None else release.max_wait_s)
+    max_wait_s = max(MAX_WAIT_S, 0 if release is None else release.max_wait_s)
+    return 1000 * min(max_wait_s, MAX_WAIT_S_MAX - _DECISION_TAKES_S)
