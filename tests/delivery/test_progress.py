@@ -1,5 +1,9 @@
 """The progress display on a terminal."""
 
+import os
+import subprocess
+import sys
+
 from manor.client.spread import report_down
 from manor.delivery.progress import LinesDisplay, QuietDisplay, TerminalDisplay
 
@@ -16,3 +20,17 @@ def test_a_deployment_names_a_dead_node_once_for_all_its_images(capsys):
     for node in ("b", "b", "c", "b"):
         report_down(display, node)
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["b", "c"]
+
+
+def test_no_text_is_taken_for_markup_while_a_terminal_shows_progress():
+    program = """if True:
+        import sys
+        from manor.delivery.progress import TerminalDisplay
+        display = TerminalDisplay()
+        display.say("fe80::b:1 [/data]")
+        print("Continue? [y/N]", end=" ", file=sys.stderr, flush=True)
+    """
+    environ = os.environ | {"FORCE_COLOR": "1", "TERM": "xterm"}
+    output = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True).stdout
+    assert "fe80::b:1 [/data]" in output
+    assert "Continue? [y/N]" in output

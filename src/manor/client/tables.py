@@ -41,14 +41,13 @@ def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich.box import SIMPLE  # slow to import, and a pipe does not need it
     from rich.console import Console
     from rich.table import Table
-    from rich.text import Text
 
     table = Table(box=SIMPLE, pad_edge=False)
     for name in head:
         table.add_column(name)
     for row in rows:
-        table.add_row(*map(Text, row))  # as Text: square brackets in a value are not markup
-    Console().print(table)
+        table.add_row(*row)
+    Console(markup=False, emoji=False).print(table)
 
 
 def ago(moment_ms: float | None) -> str:

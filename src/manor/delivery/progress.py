@@ -89,23 +89,24 @@ class TerminalDisplay:
     """One line per node, redrawn on each change."""
 
     def __init__(self) -> None:
+        from rich.console import Console
         from rich.live import Live  # imported late: it takes 50 ms
 
         self._rows: dict[str, str] = {}
-        self._live = Live(auto_refresh=False)
+        # Whatever the command prints meanwhile passes through this console too.
+        self._live = Live(console=Console(markup=False, emoji=False, highlight=False), auto_refresh=False)
         self._live.start()
 
     def say(self, text: str) -> None:
-        self._live.console.print(text, markup=False, highlight=False, soft_wrap=True)  # commands stay copyable
+        self._live.console.print(text, soft_wrap=True)  # commands stay copyable
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table
-        from rich.text import Text
 
         self._rows[name] = format_state(state, percent, error)
         table = Table(box=None, show_header=False)
         for row in list(self._rows.items()):  # another thread may add one
-            table.add_row(*map(Text, row))  # a plain string would be read as markup
+            table.add_row(*row)
         self._live.update(table, refresh=True)
 
     def done(self, summary: Mapping[str, Any]) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 
 from rich.console import Console
 from rich.live import Live
+from rich.markup import escape
 from rich.table import Table
 
 from manor.cantal.query_client import PeersAnswer
@@ -53,7 +54,7 @@ def attempt(line: Callable[[], str]) -> str:
     try:
         return line()
     except (ManorError, OSError, KeyError, ValueError) as error:
-        return f"[red]{str(error)[:60]}[/red]"
+        return f"[red]{escape(str(error)[:60])}[/red]"
 
 
 def site_line(book: GuestBook, name: str) -> str:
