@@ -18,9 +18,9 @@ DESKTOP_FILES: Final = (
 _NAME: Final = re.compile("|".join(map(fnmatch.translate, DESKTOP_FILES)))
 
 
-def is_desktop_file(path: str) -> bool:
+def _is_desktop_file(path: str) -> bool:
     return _NAME.match(path.rpartition("/")[2]) is not None
 
 
 def without_desktop_files(paths: Iterable[str]) -> list[str]:
-    return [path for path in paths if not is_desktop_file(path)]
+    return [path for path in paths if not _is_desktop_file(path)]
