@@ -36,7 +36,8 @@ def add_update_options(release: Data, project: Project, diagnostics: Diagnostics
         role = release["role"]
         role["update"]["steps"] = [*role["update"].get("steps", ()), *steps]
         if all(daemon.get("instances", 1) in (0, 1) for daemon in role["daemons"].values()):
-            diagnostics.warn(project.at(*_PATH, "steps"), "a canary needs two or more instances; set `deploy.replicas`")
+            problem = "a canary needs two or more instances; set `deploy.replicas`, unless `manor scale` has added some"
+            diagnostics.warn(project.at(*_PATH, "steps"), problem)
 
 
 class _Reader:

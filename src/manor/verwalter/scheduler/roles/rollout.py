@@ -192,6 +192,9 @@ def _dependencies_ready(role: RoleRound, update: Update, command: str) -> bool:
             continue
         if role.is_unchanged(daemon):
             role.waits_for = f"{daemon}, which {command} needs"
+            override = role.state.overrides.get(daemon)
+            if override is not None and override.count == 0:
+                role.waits_for += f" but which is stopped (`manor start {role.name}/{daemon}` starts it)"
             if not _awaits_unmanaged(role, update, [daemon], role.state.slot):
                 _check_timeout(role, update, role.waits_for)
             return False
