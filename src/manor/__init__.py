@@ -32,11 +32,11 @@ _PROGRAMS = (
 
 
 def _is_own_program() -> bool:
-    """Return whether this process is one of manor's commands, or `python -m` with one of its modules."""
+    """Return whether this process is one of manor's commands, or runs one of its modules as a program."""
     program = sys.argv[0] if sys.argv else ""
     if program == "-m":
         return sys.orig_argv[-len(sys.argv)].startswith("manor.")
-    return program.rpartition("/")[2] in _PROGRAMS.split()
+    return program.startswith(f"{__path__[0]}/") or program.rpartition("/")[2] in _PROGRAMS.split()
 
 
 def admit_outside_code() -> None:

@@ -130,7 +130,7 @@ def leader_knows(host, generation, **state):
         "roles": {"shop": {"sandbox": "shop", "unplaced": {"web": 1, "db": 1}}},
         "state": {"shop": state, "_cluster": {"volumes": pins}},
     }
-    return {"leader": "node1", "schedule": schedule, "pins": Schedule(schedule).pins}
+    return {"leader": "node1", "schedule": Schedule(schedule), "pins": Schedule(schedule).pins}
 
 
 @pytest.mark.parametrize("is_older", [False, True])
