@@ -128,8 +128,8 @@ def test_a_node_that_would_drop_dotenv_is_not_used_and_never_sees_it(project):
     deployment = Mock(project=compose, root=project.root, vagga_file=project.home / "vagga.yaml", pinned_names=[])
     deployment.native.containers = containers
     agent = Mock()
-    agent.get.return_value = {"machine": "x86_64"}
-    agent.send.return_value = {"id": "1"}
+    agent.get.return_value.machine = "x86_64"
+    agent.send.return_value.id = "1"
     agent.ask.return_value.body = msgspec.msgpack.encode(Reply(takes_pins=True))
     deployment.restricted_to = None
     with patch.object(node_build, "choose_node", return_value="node1"):
