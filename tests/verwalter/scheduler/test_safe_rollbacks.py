@@ -110,6 +110,17 @@ def test_a_successor_gets_all_of_max_wait_without_a_warning():
     assert shop.run(20) == "v2"
 
 
+def test_work_during_a_slow_start_does_not_rule_out_a_later_rollback():
+    shop = Shop()
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data = shop.data | {"work": "web is writing"}
+    shop.run(25)
+    assert shop.state.data_check.latest.work
+    assert not shop.verdict.only_reports
+
+
 def test_requests_keep_waiting_while_a_busy_node_observes_the_data():
     shop = Shop()
     shop.reported["web.v2"] = HANGING

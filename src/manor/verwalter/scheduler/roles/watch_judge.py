@@ -15,7 +15,7 @@ from manor.model.ingress.hangs import HUNG
 from manor.model.role_state import Failure, Fallback, Watch
 from manor.model.rules import watch_policy
 from manor.model.rules.role import RoleRound
-from manor.model.rules.rollback_safety import Assessment
+from manor.model.rules.rollback_safety import Assessment, Safety
 from manor.model.rules.starts import reported_instances
 from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
@@ -44,6 +44,9 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
         return
     watch.changed_behind = _changed_behind(role, watch)
     assessment = assess_last(role, watch.fallback.version)
+    if assessment.safety is Safety.BUSY:
+        # The work of a start will have ended by the time of a verdict, which observes the data again.
+        assessment = assessment._replace(safety=Safety.SAFE)
     only_reports = _why_only_reported(role, watch, watch.fallback, assessment) is not None
     watch.verdict = replace(watch.verdict, only_reports=only_reports)
     if watch.baseline.counts is None:
