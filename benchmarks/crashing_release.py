@@ -9,6 +9,7 @@ import itertools
 import statistics
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -154,8 +155,9 @@ def _has_just_failed(requests: list[orders.Request]) -> bool:
 
 def _failed(what: str, deployments: _Deployments) -> Row:
     requests = list(itertools.chain(*deployments))
-    failed = sum(request.error is not None for request in requests)
-    return Row(what, failed, "requests", at_most=0, note=f"of {len(requests)}")
+    causes = Counter(str(request.error) for request in requests if request.error is not None)
+    notes = [f"of {len(requests)}", *(f"{count} with {cause}" for cause, count in causes.most_common())]
+    return Row(what, causes.total(), "requests", at_most=0, note="; ".join(notes))
 
 
 def _longest_waits(deployments: _Deployments) -> list[float]:
