@@ -69,11 +69,11 @@ def test_the_deployment_after_a_restore_brings_the_application_back(tmp_path):
         deploy("v1", "first")
         sql("insert into orders select value from generate_series(1, 1000)")
         manor("backup", "now", "shop")
-        assert "may not have seen" not in manor("backup", "restore", "shop", "--dry-run")
+        assert "may lack the changes that" not in manor("backup", "restore", "shop", "--dry-run")
         deploy("v2", "second")
 
         output = manor("backup", "restore", "shop", status=1)  # the worker crashes
-        assert "is from release v1, so it may not have seen `migrate`" in output
+        assert "is from release v1, so it may lack the changes that `migrate`" in output
         assert "`manor rollback -p shop v1`" in output and "`manor deploy` of shop runs `migrate`" in output
         assert sql(".tables") == ["first", "orders"]
 

@@ -294,7 +294,9 @@ def test_a_one_off_container_runs_where_its_volume_is():
     with pytest.raises(ManorError, match="must run on b, which has its volume"):
         plan(data, "db", "a")
     silent = ClusterView(Schedule(data), nodes() | {"b": NodeInfo(state="unmanaged")})
-    with pytest.raises(ManorError, match="does not report, where `db` has its volume; run `systemctl start verwalter`"):
+    with pytest.raises(
+        ManorError, match="does not respond, where `db` has its volume; run `systemctl start verwalter`"
+    ):
         plan_one_off(silent, "shop", "db", deployed_setup(silent, "shop", "db"), "ab")
     data["state"]["_cluster"]["volumes"]["shop/data"]["lock"] = {"id": "1", "reason": "a move", "until_ts": 0}
     with pytest.raises(ManorError, match=r"locked \(a move\)"):

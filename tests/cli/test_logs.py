@@ -135,7 +135,7 @@ def test_every_omission_is_reported(nodes, node, run):
     node.write("100\n")
     lines, err = run("shop")
     assert lines == numbered(1, 101).split() and "only the last 100 lines of a;" in err
-    assert "`wbe` has no logs; these have: shop/web-a.0" in run("shop/wbe")[1]
+    assert "`wbe` has no logs; these have: shop/web.0" in run("shop/wbe")[1]
     node.write("oldest\n", age_s=3600, rotated=1)
     node.sandbox.write_text("output-count: 1\n")
     assert "log rotation has kept nothing older than" in run("shop --since 2h")[1]
@@ -298,7 +298,7 @@ def test_follow_joins_the_pieces_of_a_line(nodes, run, capsys, monkeypatch, writ
     monkeypatch.setattr(log_search, "UNFINISHED_AFTER_S", 0)
     monkeypatch.setattr(logs, "_follow", follow)
     assert logs.logs(["shop", "-f"]) == 0
-    assert capsys.readouterr().out == "".join(f"{name} shop/web-a.0 | {text}\n" for name, text in rows)
+    assert capsys.readouterr().out == "".join(f"{name} shop/web.0 | {text}\n" for name, text in rows)
 
 
 def test_a_service_may_have_the_name_of_its_project(node, run, tmp_path, monkeypatch):
@@ -318,3 +318,32 @@ def test_a_service_may_have_the_name_of_anothers_entry(node, run):
     }
     node.write("from web-a\n", name="web-a-a.0", age_s=10)
     assert (run("shop/web")[0], run("shop/web-a")[0]) == (["from web"], ["from web-a"])
+
+
+def test_the_printed_name_of_an_instance_selects_it_and_its_predecessor(node, run, tmp_path, monkeypatch):
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: a}}")
+    monkeypatch.chdir(tmp_path)
+    node.write(numbered(0, 5), name="web-a.0", age_s=30)
+    node.write(numbered(5, 10), name="web-b.0", age_s=20)
+    node.write("replica\n", name="web-b.1", age_s=10)
+    assert run("shop/web.0")[0] == run("web.0")[0] == numbered(0, 10).split()
+    assert run("--tail 2 web")[0] == ["8", "9", "replica"]
+
+
+@pytest.mark.parametrize(
+    ("log", "instance", "shown"),
+    [
+        ("web-b.1", "web-b.1", "web.1"),
+        ("web-a-3.0", "web-a-3.0", "web.3"),
+        ("plan-b-a.0", "plan-b-a.0", "plan-b.0"),
+        ("cmd.plan-b", "cmd.plan-b.4711", "plan-b"),
+        ("native.2", "native.2", "native.2"),
+    ],
+)
+def test_instances_are_named_after_their_service_but_output_is_untouched(node, run, capsys, log, instance, shown):
+    node.write(f'----- Starting "shop/{instance}": "sh" -----\nI am "shop/{instance}"\n', name=log)
+    assert logs.logs([f"shop/{shown}"]) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        f'a shop/{shown} | ----- Starting "shop/{shown}": "sh" -----',
+        f'a shop/{shown} | I am "shop/{instance}"',
+    ]

@@ -260,9 +260,9 @@ LAST_REPORT = {"id": "b", "hostname": "b", "at": 0, "volume_operations": {}}
 def test_a_volume_does_not_leave_or_reach_a_node_that_never_reports(monkeypatch, silent, holder, target, backups):
     lines = []
     operations = operations_beside_a_silent_node(monkeypatch, holder, silent, lines)
-    with pytest.raises(ManorError, match="verwalter on b does not report, so no volume was changed"):
+    with pytest.raises(ManorError, match="manor on b does not respond, so no volume was changed"):
         operations.require_participants([Step(volume="shop/data", target=target)], backups)
-    assert lines == ["waiting for verwalter to report on b"]
+    assert lines == ["waiting for manor to respond on b"]
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ def test_a_command_that_only_follows_a_rollout_says_that_it_continues(shop, monk
 def test_a_stopped_verwalter_is_named_before_anything_changes(shop):
     shop.stop_verwalter(WORKER)
     status, (_, cause, remedy) = shop.run("rollback")
-    assert cause.endswith("nothing was rolled back: verwalter on n3 does not report, where shop runs app, queue")
+    assert cause.endswith("nothing was rolled back: manor on n3 does not respond, where shop runs app, queue")
     assert status == 1 and "`systemctl start verwalter` on n3" in remedy
     assert shop.took_s < 30 and not shop.changes
 
@@ -97,8 +97,8 @@ def test_a_stopped_verwalter_is_named_before_anything_changes(shop):
 def test_a_rollback_that_loses_a_verwalter_stays_in_force_and_is_not_taken_twice(shop):
     shop.after_change = lambda: shop.stop_verwalter(WORKER)
     status, lines = shop.run("rollback")
-    assert status == 1 and lines[-2].endswith("v2 is not in force everywhere: verwalter on n3 does not report")
-    assert any(at <= 10 and "waits for verwalter on n3" in line for at, line in shop.lines)
+    assert status == 1 and lines[-2].endswith("v2 is not in force everywhere: manor on n3 does not respond")
+    assert any(at <= 10 and "waits for manor on n3" in line for at, line in shop.lines)
     shop.advance(300)
     shop.heal()
     shop.after_change = lambda: None

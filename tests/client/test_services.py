@@ -94,7 +94,7 @@ def test_kill_sends_no_signal_to_a_node_that_would_restart_the_service(cluster):
     assert cluster.manor("kill app") == 1
     assert cluster.signals == []
     assert cluster.output.endswith(
-        "verwalter on n3 does not report, so app may still run there; "
+        "manor on n3 does not respond, so app may still run there; "
         "run `systemctl start verwalter` on n3, or see `manor doctor`"
     )
 
@@ -155,7 +155,7 @@ def test_a_restart_names_the_node_of_a_service_that_cannot_be_placed(cluster, no
     if node.state == "dead":
         assert f"{WORKER} has its volume" in restarted("shop", "app", snapshot).what
     else:
-        with pytest.raises(Unknown, match=f"verwalter on {WORKER} does not report"):
+        with pytest.raises(Unknown, match=f"manor on {WORKER} does not respond"):
             restarted("shop", "app", snapshot)
 
 

@@ -230,7 +230,7 @@ ROWS = {
     "volumes load": Row(
         f"{VOLUME} data.tar --yes",
         is_replaced,
-        "the nodes go on with a load|a load is complete",
+        "the nodes go on with a load|is in place after a load",
         prepare=add_volume,
         needs_root=True,
     ),
@@ -280,7 +280,7 @@ ROWS = {
     "backup restore": Row(
         f"{VOLUME} --all --yes",
         is_replaced,
-        "the nodes go on with a restore|a restore is complete",
+        "the nodes go on with a restore|is in place after a restore",
         prepare=add_backups,
         needs_root=True,
         says_waiting="copying the data",

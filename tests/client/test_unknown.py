@@ -42,7 +42,7 @@ def test_a_listing_names_the_node_that_does_not_report(cluster, words):
     cluster.powered_off.add(WORKER)
     cluster.advance(120)
     assert cluster.manor(words) == 0
-    assert f"{WORKER} does not report, so the" in cluster.output
+    assert f"{WORKER} does not respond, so the" in cluster.output
 
 
 def test_a_filter_does_not_hide_a_service_whose_state_is_unknown(cluster):
@@ -61,14 +61,14 @@ def test_a_domain_is_not_called_revoked_by_a_node_without_a_leader(cluster):
 def test_the_copies_of_a_node_without_a_report_are_unknown():
     schedule = {"state": {"_cluster": {"volumes": {"shop/data": {"host": "a", "ts": 1}}}}}
     inventory = take_inventory(Schedule(schedule), {"b": NodeInfo(state="unmanaged")})
-    with pytest.raises(ManorError, match="b does not report, so its copies are unknown"):
+    with pytest.raises(ManorError, match="b does not respond, so its copies are unknown"):
         plan_removal(inventory, RemoveRequest(name="data", node="b"))
-    with pytest.raises(ManorError, match="b does not report, and may have others"):
+    with pytest.raises(ManorError, match="b does not respond, and may have others"):
         find_volume(inventory, "cache")
 
 
 @pytest.mark.parametrize("chosen", [[], ["b"]])
 def test_a_node_without_a_report_may_have_the_sandbox(chosen):
     push = SimpleNamespace(options=SimpleNamespace(sandbox="shop", nodes=chosen))
-    with pytest.raises(ManorError, match="no report from b, so it is unknown whether the sandbox `shop` exists"):
+    with pytest.raises(ManorError, match="no response from b, so it is unknown whether the sandbox `shop` exists"):
         _Push._targets(push, {"a": NodeInfo(report=NodeReport(id="1", hostname="a", at=0)), "b": NodeInfo()})

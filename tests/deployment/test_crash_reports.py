@@ -92,7 +92,7 @@ def test_the_cause_is_shown(program):
 
 
 def test_a_report_has_one_replica_of_the_service_that_has_exited():
-    crash = ["Error: no such module", *frames("    at f{0} (a.js:{0}:1)"), '----- Process "web" exited -----']
+    crash = ["Error: no such module", *frames("    at f{0} (a.js:{0}:1)"), '----- Process "shop/web.0" exited -----']
 
     class Nodes:
         def get(self, path, into):
@@ -101,6 +101,6 @@ def test_a_report_has_one_replica_of_the_service_that_has_exited():
             return into(lines[-int(dict(parse_qsl(urlsplit(path).query))["last"]) :], "")
 
     report = process_log_lines(Nodes(), "shop", "ab", [""]).splitlines()[1:]
-    shown = [line.removeprefix("    b shop/web-b.0: ").strip() for line in report]
+    shown = [line.removeprefix("    b shop/web.0: ").strip() for line in report]
     assert shown[:3] == ["Error: no such module", "at f0 (a.js:0:1)", "…"]
     assert len(report) == 11 and report[-1].endswith("exited -----")

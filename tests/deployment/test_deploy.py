@@ -235,9 +235,9 @@ def test_a_failed_release_is_told_with_the_last_log_lines_of_what_failed(monkeyp
     monkeypatch.setattr(Client, "get", get)
     assert last_lines.process_log_lines(Client("a"), "site", role["nodes"], why["entries"]).splitlines() == [
         "",
-        "    b site/cmd.migrate: older",
-        "    a site/cmd.migrate: Traceback",
-        "    a site/cmd.migrate: RuntimeError: no such table",
+        "    b site/migrate: older",
+        "    a site/migrate: Traceback",
+        "    a site/migrate: RuntimeError: no such table",
     ]
 
 

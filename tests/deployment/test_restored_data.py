@@ -90,7 +90,7 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     with pytest.raises(ManorError, match="not confirmed"):
         getattr(volumes.Volumes(access), command)(SimpleNamespace(name=DATA, file=None, node="node2", yes=False))
     output = "".join(capsys.readouterr())
-    assert "warning: the data for shop/data may not have seen `migrate`" in output
+    assert "warning: the data for shop/data may lack the changes that `migrate`" in output
     assert ("may be newer (`manor backup restore --lost`)" in output) == (command == "promote" and written_ts < 2000)
 
 

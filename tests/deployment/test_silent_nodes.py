@@ -80,7 +80,7 @@ def test_ps_does_not_call_a_service_stopped_that_a_dead_node_ran(shop, ran_it):
 @pytest.mark.parametrize("words", STOPPING)
 def test_a_stop_fails_if_a_node_never_reports(shop, words):
     after_the_action(shop.cluster, lambda _: NodeInfo(state="unmanaged"))
-    assert "verwalter on node1 does not report, so " in shop.manor(words, 1)
+    assert "manor on node1 does not respond, so " in shop.manor(words, 1)
 
 
 @pytest.mark.parametrize("command", COMMANDS)

@@ -475,3 +475,20 @@ def test_of_the_only_two_clocks_that_run_either_may_be_wrong():
     world.offsets.update(n2=7_200_000)
     assert world.look()[0] == "clock_skew"
     assert world.problems[0].message.startswith("the clock of n2 is 2 hours off, or that of n1 is")
+
+
+@pytest.mark.parametrize("target", [None, "v1"])
+@pytest.mark.parametrize("cause", [lambda w: w.web["n1"].update(crash_loop=True), lambda w: w.serve(error=20)])
+def test_a_rollback_is_advised_only_if_it_has_a_target(target, cause):
+    world = World(1)
+    world.site["rollback_to"] = target
+    cause(world)
+    assert world.look()
+    assert any("roll back" in problem.remedy for problem in world.problems) == (target is not None)
+
+
+def test_a_single_server_is_not_told_of_elections():
+    world = World(1)
+    world.status["leader"] = None
+    assert world.look() == ["no_leader"]
+    assert world.problems[0].message.startswith("manor on n1 is not ready")

@@ -108,11 +108,11 @@ def kill_without_verwalter(operator):
     compose = operator.directory / "compose.yaml"
     compose.write_text(COMPOSE.replace("grace_period: 1s", "grace_period: 2s"))
     refusal = operator.manor("deploy", status=1).stderr
-    assert "nothing was deployed: verwalter on node3 does not report, where shop runs db" in refusal
+    assert "nothing was deployed: manor on node3 does not respond, where shop runs db" in refusal
     compose.write_text(COMPOSE)
     options = {"cwd": operator.directory, "env": operator.environment, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(["manor", "kill", "db"], **options) as kill:
-        assert "manor kill: waiting for verwalter to report on node3\n" in kill.stderr
+        assert "manor kill: waiting for manor to respond on node3\n" in kill.stderr
         assert operator.cluster.file("node3", "/var/lib/manor/volumes/shop/data/starts").read_text() == starts
         operator.cluster.run("node3", "systemctl", "start", "verwalter")
         errors = kill.stderr.read()
@@ -124,7 +124,7 @@ def move_beside_a_stopped_verwalter(operator):
     """node1 has no part in the move, so it does not count as too old for it."""
     operator.cluster.run("node1", "systemctl", "stop", "verwalter")
     operator.wait_for_nodes(node1="unmanaged", node2="alive", node3="alive")
-    assert "node1 does not report" in operator.manor("ps").stderr
+    assert "node1 does not respond" in operator.manor("ps").stderr
     for target in ("node2", "node3"):
         assert "the nodes carry this out" in operator.manor("volumes", "move", "shop/data", target).stderr
     operator.cluster.run("node1", "systemctl", "start", "verwalter")
@@ -141,7 +141,8 @@ def inspect(operator):
             *(f"ok {node} all checks passed" for node in nodes),
             *(f"ok {node}: self-test a container passed the other checks" for node in nodes),
             *(
-                f"warning {node}: names outside names are not tested: /etc/resolv.conf has no name server"
+                f"warning {node}: names /etc/resolv.conf has no name server, "
+                "so containers may not resolve internet domains; add one if they must"
                 for node in nodes
             ),
             "warning node3: backups none of shop/data; "

@@ -208,7 +208,7 @@ def deploy_and_resolve(user):
     done = user.manor("run", "shop", "get", "http://web/")
     assert done.stdout == "v1" and "to stderr" in done.stderr
     assert "refused" in user.manor("run", "shop", "get", "http://web.shop:81/", status=7).stderr
-    assert "shop/cmd.get | wget" in user.manor("logs", "shop", "--since", "1h", "--grep", "refused").stdout
+    assert "shop/get | wget" in user.manor("logs", "shop", "--since", "1h", "--grep", "refused").stdout
     wait_until(lambda: user.fetch() == "v1")
     wait_until(user.crosses_overlay, user.describe)
 

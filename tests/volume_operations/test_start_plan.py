@@ -8,6 +8,7 @@ import pytest
 from manor.cli.nodes import start, status
 from manor.model.health.node_checks import _liveness
 from manor.model.health.snapshot import HealthSnapshot
+from manor.model.names import name_instance
 from manor.model.responses import Kind, NodeInfo, Status
 from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.volume_operations.evidence import ClusterKnowledge, Contact, Evidence, _without_leader
@@ -72,7 +73,9 @@ def booted():
 
 
 def reason(plan, instance):
-    return next(finding.text for finding in plan.findings if finding.text.startswith(f"{instance} is left out"))
+    return next(
+        finding.text for finding in plan.findings if finding.text.startswith(f"{name_instance(instance)} is left out")
+    )
 
 
 def test_a_database_whose_volume_is_still_there_starts_and_a_moved_host_writer_does_not(booted):
@@ -115,7 +118,7 @@ def test_the_copy_of_a_deleted_volume_is_fenced(booted):
 
 def test_an_older_node_is_refused_if_no_fence_can_keep_an_instance_down(booted):
     (refusal,) = [finding for finding in booted.plan(is_older=True).findings if finding.refusal]
-    assert FILES in refusal.text and "`manor setup`" in refusal.refusal
+    assert "shop/files.0" in refusal.text and "`manor setup`" in refusal.refusal
 
 
 def test_without_any_knowledge_everything_starts(booted):

@@ -83,7 +83,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "top": {},
     "wait": {},
     "ps": {"--filter": "use --status STATE, or --json"},
-    "logs": {"--index": "name the instance, as in `manor logs PROJECT/web-a.0`; `manor ps --instances` lists them"},
+    "logs": {"--index": "name the instance, as in `manor logs PROJECT/web.0`; `manor ps --instances` lists them"},
     "exec": {
         "-d --detach": "the program ends with the connection; for work in the background, use `manor run -d`",
         "--privileged": "containers never get more privileges than the file gives them",

@@ -55,4 +55,4 @@ def _wrap(text: str, width: int) -> list[str]:
 def warn_of_unknown(what: str, silent_nodes: Collection[str], warn: Callable[[str], None]) -> None:
     """Say that a listing is incomplete, because of nodes that do not report."""
     if silent_nodes:
-        warn(f"{name_nodes(silent_nodes, 'does', 'do')} not report, so {what} there are unknown; see `manor status`")
+        warn(f"{name_nodes(silent_nodes, 'does', 'do')} not respond, so {what} there are unknown; see `manor status`")

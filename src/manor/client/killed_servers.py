@@ -10,6 +10,7 @@ from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.wait import Say
 from manor.http.client import ClientError
+from manor.model.names import name_instance
 from manor.model.responses import NodeInfo
 from manor.volumes.unsaved import KilledServer
 
@@ -32,7 +33,7 @@ def warning_of_kills(connection: Connection, warn: Say) -> Iterator[None]:
 def warn_of_kill(node: str, server: KilledServer, warn: Say) -> None:
     if (node, server) not in _told:
         _told.add((node, server))
-        changes.made(f"kill of {server.id}", f"{server.instance} on {node} was killed")
+        changes.made(f"kill of {server.id}", f"{name_instance(server.instance)} on {node} was killed")
         warn(server.warning(node))
 
 

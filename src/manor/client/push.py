@@ -153,7 +153,7 @@ class _Push:
         def reported(waited_s: float) -> Outcome[Mapping[str, NodeInfo]]:
             nodes = self.agent.get("/v1/nodes", dict[str, NodeInfo])
             due = [name for name, node in nodes.items() if not node.report and node.state == "alive"]
-            return Waiting("a report", due) if due and waited_s < REPORT_ARRIVES_WITHIN_S else Done(nodes)
+            return Waiting("manor to respond", due) if due and waited_s < REPORT_ARRIVES_WITHIN_S else Done(nodes)
 
         queried = partial(queried_node, self.agent)
         return poll(reported, within_s=math.inf, say=self.display.say, every_s=FAST_POLL_S, queried=queried)
@@ -164,7 +164,7 @@ class _Push:
         unknown = [host for host, node in nodes.items() if node.report is None]
         if silent := [host for host in unknown if host in self.options.nodes or not (having or self.options.nodes)]:
             raise ManorError(
-                f"there is no report from {', '.join(silent)}, so it is unknown whether the sandbox `{sandbox}` exists "
+                f"no response from {', '.join(silent)}, so it is unknown whether the sandbox `{sandbox}` exists "
                 "there; see `manor status`"
             )
         for host in self.options.nodes:

@@ -59,7 +59,7 @@ def attempt(line: Callable[[], str]) -> str:
 
 def site_line(book: GuestBook, name: str) -> str:
     told = load_generator.fetch_whoami(book.cluster.address(name))
-    return f"release {told['version']}, visit {told['visits']}, by {told['node']}"
+    return escape(f"release {told['version']}, visit {told['visits']}, by {told['node']}")
 
 
 def election_line(book: GuestBook, name: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 
 from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError, NotFound
+from manor.model.names import name_instance
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import NotDeployed, ServiceStatus
 
@@ -39,8 +40,9 @@ def choose_instances(
     for placement in schedule.placements:
         if (placement.role, placement.daemon) == (role, daemon):
             for number in range(placement.count):
-                if index in (None, number):
-                    placed.setdefault(placement.host, []).append(f"{sandbox}/{placement.process}.{number}")
+                instance = f"{sandbox}/{placement.process}.{number}"
+                if index in (None, number) or name_instance(instance).endswith(f".{index}"):
+                    placed.setdefault(placement.host, []).append(instance)
     if not placed:
         raise NotFound(f"`{role}/{daemon}` has no instance{'' if index is None else f' {index}'}; see `manor status`")
     ready = schedule.ready_hosts(role, daemon)

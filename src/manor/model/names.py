@@ -1,4 +1,4 @@
-"""Names: which are valid for sandboxes, processes and volumes, and how messages list those of nodes."""
+"""Names: which are valid for sandboxes, processes and volumes, and how messages name nodes and instances."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 PLAIN_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
+_SLOTTED_INSTANCE: Final = re.compile(r"(?P<service>.+)-[ab](-(?P<port_index>[0-9]+))?\.(?P<index>[0-9]+)")
 
 
 def is_plain_name(name: str) -> bool:
@@ -21,3 +22,16 @@ def name_nodes(hosts: Iterable[str], singular: str = "", plural: str = "") -> st
     if len(others) < 3:
         return f"{', '.join(others)} and {last} {plural}".rstrip()
     return f"{len(others) + 1} nodes ({', '.join(others[:3])}, ...) {plural}".rstrip()
+
+
+def name_instance(instance: str) -> str:
+    """Return the name that users see for one of lithos, with or without its sandbox.
+
+    `shop/web-a.0` and its successor `shop/web-b.0` are both `shop/web.0`, and `shop/cmd.migrate` is `shop/migrate`.
+    """
+    sandbox, slash, name = instance.rpartition("/")
+    if name.startswith("cmd."):
+        name = name.removeprefix("cmd.")
+    elif match := _SLOTTED_INSTANCE.fullmatch(name):
+        name = f"{match['service']}.{match['port_index'] or match['index']}"
+    return sandbox + slash + name

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from manor.model.names import name_instance
 from manor.model.schedule import ENTRY_SUFFIX
 
 LINES_MAX: Final = 10_000  # in one response
@@ -17,6 +18,8 @@ CONTEXT_MAX: Final = 100
 ESCAPE_SEQUENCE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|[ -/]*[0-~])")
 CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;:]*m)")
+# lithos logs each start and exit in this format.
+_MARKER: Final = re.compile(r'(?P<before>(\S+ )?----- (Starting|Process) ")[^"]+(?P<after>".* -----)')
 
 
 def printable(text: str, *, colour: bool = False) -> str:
@@ -45,6 +48,13 @@ class OutputLine(msgspec.Struct, frozen=True, omit_defaults=True):
     def shown(self) -> str:
         """The text as one plain row that is safe to print."""
         return printable(self.text.strip("\r").replace("\r", " "))
+
+    def for_display(self) -> OutputLine:
+        """Return the line with the instance's name as users see it, also in the marker of a start or an exit."""
+        name = name_instance(self.instance)
+        marker = _MARKER.fullmatch(self.text)
+        text = self.text if marker is None else marker["before"] + name + marker["after"]
+        return msgspec.structs.replace(self, instance=name, text=text)
 
 
 class OutputPage(msgspec.Struct, frozen=True):
@@ -79,19 +89,24 @@ class OutputQuery(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     ignore_case: bool = False
     context: int = 0
     last: int | None = None
-    per_instance: bool = False  # `last` counts the lines of each instance
+    per_instance: bool = False  # `last` counts the lines of each instance, together with those that it has replaced
     is_service: bool = False  # `process` names a service, even if it looks like another one's entry
 
     def selects(self, instance: str) -> bool:
         """Return whether the log `SANDBOX/NAME` is wanted.
 
         The process `web` includes `web-a`, `web-b` and `cmd.web`. So a service `web-a` does not include `web-a`.
+        `web.0` includes `web-a.0` and `web-b.0`.
         """
         name = instance.partition("/")[2]
         if self.is_service and name.rpartition(".")[0] == self.process and re.search(f"{ENTRY_SUFFIX}$", self.process):
             return False
+        if self.instance not in ("", instance, name):
+            return False
+        if not self.is_service and self.process == name_instance(name):
+            return True
         pattern = rf"(cmd\.)?{re.escape(self.process)}({ENTRY_SUFFIX})?(\.[0-9]+)?"
-        return self.instance in ("", instance, name) and (not self.process or re.fullmatch(pattern, name) is not None)
+        return not self.process or re.fullmatch(pattern, name) is not None
 
     def matches(self, text: str) -> bool:
         """Return whether the text, as a terminal would show it, contains `grep`."""

@@ -8,7 +8,7 @@ def fault_tolerance(nodes: int) -> str | None:
     if nodes == 1:
         return (
             "one node survives crashes and reboots, but not the loss of its disk; "
-            "only off-site backups do, see `manor backup list`"
+            "for that, set up off-site backups with `manor backup enable`"
         )
     if nodes == 2:
         return (

@@ -27,7 +27,7 @@ def find_volume(inventory: Inventory, name: str) -> VolumeInfo:
             raise ManorError(f"ambiguous volume `{name}`; there are: {known}")
         remedy = "a new volume exists only after `manor deploy`"
         if inventory.unreported:
-            remedy = f"{name_nodes(inventory.unreported, 'does', 'do')} not report, and may have others"
+            remedy = f"{name_nodes(inventory.unreported, 'does', 'do')} not respond, and may have others"
         raise NotFound(f"unknown volume `{name}`; there are: {known}; {remedy}")
     return found[0]
 
@@ -35,7 +35,7 @@ def find_volume(inventory: Inventory, name: str) -> VolumeInfo:
 def require_report(inventory: Inventory, node: str) -> None:
     """Raise ManorError unless it is known which copies a node has."""
     if node in inventory.unreported:
-        raise ManorError(f"{node} does not report, so its copies are unknown; see `manor status`")
+        raise ManorError(f"{node} does not respond, so its copies are unknown; see `manor status`")
 
 
 def live_node(inventory: Inventory, volume: VolumeInfo) -> str:

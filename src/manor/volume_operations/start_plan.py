@@ -10,6 +10,7 @@ from collections.abc import Collection
 import msgspec
 from msgspec.structs import replace
 
+from manor.model.names import name_instance
 from manor.model.views.held_services import is_being_replaced, volumes_of, why_unwanted
 from manor.volume_operations.evidence import ClusterKnowledge, Evidence
 from manor.volume_operations.premises import Finding, describe_copies
@@ -50,7 +51,7 @@ def plan_start(evidence: Evidence, inspection: Inspection, cluster: ClusterKnowl
             unfenced.append(instance)
         if reason is not None:
             left_out.append(instance.name)
-            findings.append(Finding(f"{instance.name} is left out: {reason}", is_warning=True))
+            findings.append(Finding(f"{name_instance(instance.name)} is left out: {reason}", is_warning=True))
         elif instance.is_held:
             starting.append(instance)
     if inspection.is_older and starting:
@@ -124,6 +125,6 @@ def _describe_source(cluster: ClusterKnowledge) -> Finding:
 
 def _cannot_leave_out(node: str, instance: str) -> Finding:
     return Finding(
-        f"the manor on {node} is too old to start the others without {instance}",
+        f"the manor on {node} is too old to start the others without {name_instance(instance)}",
         refusal=f"bring {node} back into the cluster (`manor doctor`), or upgrade it with `manor setup`",
     )

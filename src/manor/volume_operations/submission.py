@@ -167,8 +167,9 @@ class Operations:
             raise OperationFailed(describe(operation))
         if not has_succeeded(operation):
             raise ManorError(describe(operation))
+        volumes = ", ".join(operation.volumes)
         for key in operation.volumes:
-            changes.made(key, describe(operation))
+            changes.made(key, f"did not finish, but the data of {volumes} is in place after {operation.reason}")
         return operation
 
     def _wait(self, id: str) -> Operation:

@@ -145,7 +145,7 @@ def leader_knows(host, generation, **state):
 def test_what_is_left_out_stays_down_when_lithos_restarts(machine, override, capsys, knowledge, reason, is_older):
     boot_with_database(machine)
     override(is_older=is_older, within_s=3 if is_older else PATIENCE_S, **knowledge)
-    assert f"shop/db-a.0 is left out: {reason}" in capsys.readouterr().err
+    assert f"shop/db.0 is left out: {reason}" in capsys.readouterr().err
     wait_until(lambda: machine.instances()["shop/web-a.0"].pid, machine.describe)
     machine.kill()
     machine.start()
@@ -178,6 +178,6 @@ def test_a_fenced_service_is_named_and_the_remedy_starts_it(machine, override, c
     wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
     with pytest.raises(ManorError, match="nothing was started"):
         override(is_older=is_older)
-    fence = re.search(r"db-a.0 is left out: it is fenced.* delete (\S+) there", capsys.readouterr().err)
+    fence = re.search(r"db.0 is left out: it is fenced.* delete (\S+) there", capsys.readouterr().err)
     Path(fence[1]).unlink()
     wait_until(lambda: machine.instances()["shop/db-a.0"].pid, machine.describe)

@@ -185,7 +185,8 @@ def test_a_warning_names_both_ways_on(play, release, way_back):
     deploy(play, "v2", web="web.2")
     settle(play)
     [warning] = migration_warnings(Schedule(play.schedule), {KEY: release, "site/files": "v2"})
-    assert f"the data for {KEY} " in warning and "may not have seen `migrate` of the running release v2" in warning
+    assert f"the data for {KEY} " in warning
+    assert "may lack the changes that `migrate` made for the running release v2" in warning
     assert way_back in warning and "`manor deploy` of site" in warning
     assert migration_warnings(Schedule(play.schedule), {KEY: "v2", "other/data": ""}) == []
     [warning] = migration_warnings(Schedule(play.schedule), {KEY: "", "site/files": "v1"})

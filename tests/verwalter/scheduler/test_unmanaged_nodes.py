@@ -42,7 +42,7 @@ def test_a_rollback_is_not_undone_and_ends_when_the_node_is_back(host, keeps_rep
     stop_verwalter(shop, host, keeps_report=keeps_report)
     shop.act("rollback")
     shop.run(200)
-    assert waits_for(shop).startswith(f"verwalter on {host}, where web runs")
+    assert waits_for(shop).startswith(f"manor on {host}, where web runs")
     assert "v1" not in shop.state.failed
     shop.edit = lambda _: None
     assert (shop.run(60), shop.state.update) == ("v1", None)
@@ -55,7 +55,7 @@ def test_a_migration_waits_for_the_node_of_its_database_and_not_for_the_database
     stop_verwalter(shop, host, keeps_report=False)
     shop.deploy("v2", "web", role={"commands": {"migrate": {"after": ["db"], "before-deploy": True}}})
     shop.run(200)
-    assert waits_for(shop).startswith(f"verwalter on {host}, where db runs")
+    assert waits_for(shop).startswith(f"manor on {host}, where db runs")
     shop.edit = lambda _: None
     assert shop.run(60) == "v2"
 

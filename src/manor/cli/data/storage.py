@@ -71,7 +71,7 @@ def _print_status(storage: StorageOverview) -> None:
 
 def _condition(pool: PoolHealth | None) -> str:
     if pool is None:
-        return "no node has reported on it"
+        return "its state is not known yet"
     if pool.error:
         return f"unavailable: {pool.error}"
     if pool.down:

@@ -59,7 +59,7 @@ def _list(context: Context) -> None:
     rows = [
         (
             node.name,
-            f"{node.state} (leader)" if node.leader else node.state,
+            f"{node.state} (leader)" if node.leader and len(nodes) > 1 else node.state,
             node.mode or "-",
             node.address or "-",
             "-" if node.instances is None else str(node.instances),

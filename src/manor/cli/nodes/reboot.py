@@ -146,7 +146,7 @@ class RollingReboot:
             self._wait(agent, host, partial(reboot_plan.awaited_ingress, node=name, before=before))
         except (ManorError, KeyboardInterrupt):
             if in_maintenance:  # otherwise it is drained already, and there may be no leader to wait for
-                self.display.node(host.login, "waiting for the leader to end its maintenance mode")
+                self.display.node(host.login, "waiting for its maintenance mode to end")
                 with contextlib.suppress(ManorError):
                     change_node(self.cluster.any_agent(), DrainNode(node=name))
             raise

@@ -15,6 +15,7 @@ from manor.features import Feature
 from manor.lithos.commands.boot_override import Overridden, has_started
 from manor.lithos.formats.boot_override import BootOverride
 from manor.lithos.formats.state import InstanceStatus
+from manor.model.names import name_instance
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
 from manor.provision.remote import Remote
@@ -78,7 +79,7 @@ def gather_plan(remote: Remote, node: str, cluster: Cluster | None) -> StartPlan
 def _describe_effect(node: str, plan: StartPlan) -> str:
     effects = []
     if plan.starting:
-        effects.append(f"{node} will start {', '.join(plan.starting)}.")
+        effects.append(f"{node} will start {', '.join(map(name_instance, plan.starting))}.")
     if plan.fences:
         effects.append(f"No container on {node} will use its copy of {', '.join(plan.fences)}.")
     if plan.starting and not plan.has_leader:
@@ -89,13 +90,14 @@ def _describe_effect(node: str, plan: StartPlan) -> str:
 def _report_starts(node: str, instances: Sequence[InstanceStatus], left_out: Collection[str]) -> None:
     failures = []
     for instance in instances:
+        name = name_instance(instance.name)
         if has_started(instance):
-            print(f"{instance.name} has started")
+            print(f"{name} has started")
         elif instance.name in left_out:
             continue
         elif instance.waits_for is not None and not instance.awaits_schedule:
-            print(f"{instance.name} starts after {instance.waits_for}")
+            print(f"{name} starts after {instance.waits_for}")
         else:
-            failures.append(f"{instance.name} ({visible(instance.error or instance.state)})")
+            failures.append(f"{name} ({visible(instance.error or instance.state)})")
     if failures:
         raise ManorError(f"not running on {node}: {', '.join(failures)}; fix that, and lithos starts it")

@@ -147,7 +147,8 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             state = "unknown"
         is_counted = node.state != "dead" and (node.report is not None or node.instances)
         rows.append((
-            name, f"{state} (leader)" if name == found["leader"] else state, "-" if load is None else f"{load:.1f}",
+            name, f"{state} (leader)" if name == found["leader"] and len(nodes) > 1 else state,
+            "-" if load is None else f"{load:.1f}",
             "-" if memory is None else f"{memory:.0%}", str(node.instances) if is_counted else "-",
         ))  # fmt: skip
     yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()

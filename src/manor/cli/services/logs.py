@@ -31,6 +31,7 @@ from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
+from manor.model.names import name_instance
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
 from manor.model.responses import NodeInfo, Status
 
@@ -71,7 +72,7 @@ def _run(context: Context) -> None:
 
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
-    text = "services of this project (default: all); or PROJECT, PROJECT/SERVICE, or an instance such as site/web-a.0"
+    text = "services of this project (default: all); or PROJECT, PROJECT/SERVICE, or an instance such as site/web.0"
     add("names", metavar="SERVICE", nargs="*", help=text)
     add("--access", action="store_true", help="show the requests that the ingress has served, instead of the output")
     add("-f", "--follow", action="store_true", help="keep printing new lines until Ctrl-C")
@@ -117,10 +118,11 @@ def _sources(context: Context) -> list[tuple[str, OutputQuery]]:
 def _locate(selection: ProjectSelection, name: str) -> tuple[str, str]:
     """Return the project and service that a name stands for.
 
-    A bare name is a service of the selected project if it has one of that name, and else a project.
+    A bare name is a service or instance of the selected project if it has one of that name, and else a project.
     """
     _, services = selection.local_services() or (None, [])
-    is_service = name in services or name.removesuffix("-before-deploy") in services
+    owners = {name, name.removesuffix("-before-deploy"), re.sub(r"\.[0-9]+\Z", "", name)}
+    is_service = not owners.isdisjoint(services)
     if "/" in name or is_service or selection.chosen_name not in (None, name):
         return selection.service(name)
     return name, ""
@@ -304,7 +306,7 @@ class _Printer:
             sys.stdout.write(printable(continuation, colour=self._colour))
         if text or origin not in self._unfinished:
             self._end_row()
-            sys.stdout.write(self._format(node, msgspec.structs.replace(line, text=text)))
+            sys.stdout.write(self._format(node, msgspec.structs.replace(line, text=text).for_display()))
             self._open_row = origin
         if line.partial:
             self._unfinished.add(origin)
@@ -399,7 +401,8 @@ def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
     instances = sorted({name for node in nodes for name in node.instances})
     is_complete = all(node.error is None or node.is_unknown for node in nodes)
     if is_complete and instances and not any(map(query.selects, instances)):
-        _warn(f"`{query.process}` has no logs; these have: {', '.join(instances)}")
+        names = sorted(set(map(name_instance, instances)))
+        _warn(f"`{query.process}` has no logs; these have: {', '.join(names)}")
 
 
 def _warn(text: str) -> None:

@@ -14,7 +14,7 @@ from manor.deployment.services import pick_services
 from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
 from manor.model.cron import next_due
-from manor.model.names import name_nodes
+from manor.model.names import name_instance, name_nodes
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState, ServiceStatus
@@ -74,7 +74,7 @@ def _run(context: Context) -> None:
         rows = [
             (
                 label(service),
-                instance.name,
+                name_instance(instance.name),
                 instance.node,
                 _state(instance),
                 ago(instance.since),
@@ -156,7 +156,7 @@ def _cells(service: ServiceStatus) -> tuple[str, ...]:
         return "job", "-", "-", "-", "-", _describe_job(service)
     notes = [service.error] if service.error else []
     if silent := {instance.node for instance in service.instances if instance.state == "unknown"}:
-        notes.append(f"{name_nodes(silent, 'does', 'do')} not report")
+        notes.append(f"{name_nodes(silent, 'does', 'do')} not respond")
     if service.maintenance:
         notes.append("in maintenance")
     if service.manual_count is not None:

@@ -75,7 +75,7 @@ def wait_until_listed(context: Context, project: str, names: Sequence[str], *, i
 
     def listed(snapshot: ClusterSnapshot) -> Outcome[None]:
         is_up_to_date = any(run.name in names for run in snapshot.view.runs(project)) == is_listed
-        return Done(None) if is_up_to_date else Waiting(f"a report on {', '.join(names)}", is_shown=True)
+        return Done(None) if is_up_to_date else Waiting(f"the state of {', '.join(names)}", is_shown=True)
 
     with contextlib.suppress(DeadlineExceeded):
         context.connection.wait(listed, within_s=_REPORTED_WITHIN_S, needs_leader=False)

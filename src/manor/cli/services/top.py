@@ -12,6 +12,7 @@ from manor.client.snapshot import ClusterView
 from manor.deployment.services import pick_services
 from manor.lithos.commands.process_list import ContainerProcess
 from manor.lithos.commands.ps import size
+from manor.model.names import name_instance
 from manor.shell import shell_script
 
 
@@ -47,7 +48,7 @@ def _run(context: Context) -> None:
 def _row(process: ServiceProcess) -> tuple[str, ...]:
     minutes, seconds = divmod(int(process.cpu_s), 60)
     return (
-        process.instance.partition("/")[2],
+        name_instance(process.instance).partition("/")[2],
         process.node,
         str(process.pid),
         "-" if process.uid is None else str(process.uid),

@@ -35,7 +35,7 @@ def reports_arrived(snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes a moment to report to a new leader."""
     unreported = due_to_report(snapshot.brief_nodes)
     if unreported and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:
-        return Waiting("a report", unreported)
+        return Waiting("manor to respond", unreported)
     return Done(None)
 
 

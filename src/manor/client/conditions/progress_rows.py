@@ -230,5 +230,5 @@ def _describe_unready(instances: Sequence[InstanceInfo], error: str | None) -> s
         return f"failing on {name_nodes(failing)}"
     nodes = name_nodes(instance.node for instance in instances)
     if all(instance.state == "unknown" for instance in instances):
-        return f"no report from {nodes}"
+        return f"no response from {nodes}"
     return f"starting on {nodes}" if error is None else f"not ready yet on {nodes}: {error}"

@@ -54,7 +54,7 @@ def require_reports(view: ClusterView, hosts: Collection[str], consequence: str)
     if silent:
         stopped = unmanaged_nodes(nodes)
         remedy = unmanaged_remedy(stopped) if stopped else "see `manor status`"
-        raise Unknown("verwalter to report", silent, text=f"{describe_silent(silent)}, so {consequence}; {remedy}")
+        raise Unknown("manor to respond", silent, text=f"{describe_silent(silent)}, so {consequence}; {remedy}")
 
 
 def unmanaged_nodes(nodes: Mapping[str, NodeInfo]) -> set[str]:
@@ -63,7 +63,7 @@ def unmanaged_nodes(nodes: Mapping[str, NodeInfo]) -> set[str]:
 
 
 def describe_silent(hosts: Collection[str]) -> str:
-    return f"verwalter on {name_nodes(hosts)} does not report"
+    return f"manor on {name_nodes(hosts)} does not respond"
 
 
 def unmanaged_remedy(hosts: Collection[str]) -> str:
@@ -85,7 +85,7 @@ def unmanaged_services(
         ):
             hosts.setdefault(instance.daemon, set()).add(instance.node)
     if hosts and snapshot.waited_s < REJOINS_WITHIN_S:
-        return Waiting("verwalter to report", set().union(*hosts.values()))
+        return Waiting("manor to respond", set().union(*hosts.values()))
     return Done(hosts)
 
 

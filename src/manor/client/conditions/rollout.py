@@ -221,7 +221,7 @@ class _Project:
 
     def _awaited(self, role: RoleInfo, unmanaged: Collection[str]) -> str | None:
         if unmanaged:
-            return f"verwalter on {name_nodes(unmanaged)}, which does not report"
+            return f"manor on {name_nodes(unmanaged)}, which does not respond"
         if self._cutover.nodes:
             return f"{name_nodes(self._cutover.nodes)} to apply the new routes"
         if workers := _old_workers(role):

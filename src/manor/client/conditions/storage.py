@@ -36,7 +36,7 @@ def images_unlisted(is_deleted: Callable[[str], bool], snapshot: ClusterSnapshot
     storage = storage_of(snapshot)
     listed = [] if storage.pool is None else list(filter(is_deleted, storage.pool.images))
     if listed and snapshot.waited_s < RESTART_WITHIN_S:
-        return Waiting(f"a report without {', '.join(listed)}", storage.servers)
+        return Waiting(f"the removal of {', '.join(listed)}", storage.servers)
     return Done(None)
 
 

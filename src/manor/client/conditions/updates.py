@@ -28,7 +28,7 @@ def release_listed(project: str, version: str, snapshot: ClusterSnapshot) -> Out
     role = snapshot.roles.get(project) or RoleInfo()
     listed = [*role.versions, *role.bad_versions]
     if listed and version not in listed and snapshot.waited_s < SEEN_WITHIN_S:
-        return Waiting(f"the leader to list {version}")
+        return Waiting(f"{version} to be registered")
     return Done(role)
 
 

@@ -21,7 +21,7 @@ _ACTIVITIES: Final[dict[int, str]] = {
     Phase.PREPARING: "copying the data",
     Phase.STOPPING: "stopping the services",
     Phase.SEALING: "completing the copy",
-    Phase.COMMITTING: "waiting for a majority of the nodes",
+    Phase.COMMITTING: "recording the change",
     Phase.ABORTING: "giving up",
     Phase.SWAPPING: "swapping the volumes",
     Phase.CLEANING: "starting the services",
@@ -55,7 +55,7 @@ def participants_report(
         participants = {*holders, *(step.target for step in steps), *backup_nodes}
         require_reports(snapshot.view, participants, "no volume was changed")
     if (due := due_to_report(nodes)) and snapshot.waited_s < RESTART_WITHIN_S:
-        return Waiting("verwalter to report", due)
+        return Waiting("manor to respond", due)
     return Done(nodes)
 
 
@@ -69,9 +69,9 @@ class OperationEnded:
     def __call__(self, snapshot: ClusterSnapshot) -> Outcome[Operation]:
         operation = snapshot.schedule.operations.get(self.id)
         if operation is None and snapshot.waited_s - self._seen_at_s >= RESTART_WITHIN_S:
-            return Failed("the leader no longer knows the operation; see `manor volumes`, and repeat the command")
+            return Failed("the operation is no longer known; see `manor volumes`, and repeat the command")
         if operation is None:
-            return Waiting("the leader to list the operation")
+            return Waiting("the operation to start")
         self._seen_at_s = snapshot.waited_s
         if operation.has_ended:
             return Done(operation)
@@ -95,7 +95,7 @@ def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnaps
 
 def volume_pinned(key: str, node: str, snapshot: ClusterSnapshot) -> Outcome[VolumePin]:
     pin = snapshot.schedule.pins.get(key)
-    return Waiting(f"a report of {key}", [node], remedy="see `manor status`") if pin is None else Done(pin)
+    return Waiting(f"{key} to appear", [node], remedy="see `manor status`") if pin is None else Done(pin)
 
 
 def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot: ClusterSnapshot) -> Outcome[None]:
@@ -106,7 +106,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
     holders = volume.copies if only_stale else [*volume.copies, volume.node]
     behind = [host for host in hosts if host in holders]
     if behind and snapshot.waited_s < UNLISTED_WITHIN_S:
-        return Waiting(f"a report without {key}", behind)
+        return Waiting(f"the removal of {key}", behind)
     return Done(None)
 
 
@@ -116,5 +116,5 @@ def backups_listed(taken: Mapping[str, int], snapshot: ClusterSnapshot) -> Outco
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
     behind = [key for key, at in taken.items() if listed.get(key, 0) < at]
     if behind and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:
-        return Waiting("a report of the backups", [pins[key].host for key in behind if key in pins])
+        return Waiting("the backups to be listed", [pins[key].host for key in behind if key in pins])
     return Done(None)

@@ -13,6 +13,7 @@ from urllib.parse import quote, urlencode
 from manor.deployment.execute.crash_excerpt import choose_lines
 from manor.http.client import Client, ClientError
 from manor.kernel.threads import preload_msgspec_types
+from manor.model.names import name_instance
 from manor.model.output_page import OutputLine, OutputPage
 
 NODES_AT_ONCE: Final = 16
@@ -108,10 +109,10 @@ def _one_instance_of_each_service(node_lines: Sequence[_NodeLine]) -> list[list[
 
 
 def _shorten(node_lines: Sequence[_NodeLine]) -> Iterator[str]:
-    texts = [line.shown for _, line in node_lines]
+    texts = [line.for_display().shown for _, line in node_lines]
     chosen = choose_lines(texts, LAST_LINES)
     for previous, index in zip([None, *chosen], chosen, strict=False):
         if previous is not None and any(map(str.strip, texts[previous + 1 : index])):
             yield "…"
         node, line = node_lines[index]
-        yield f"{node} {line.instance}: {texts[index]}"
+        yield f"{node} {name_instance(line.instance)}: {texts[index]}"

@@ -69,7 +69,7 @@ class _UpdateStart(msgspec.Struct):
         except Refused as error:
             if error.status != 504:
                 raise
-            return Waiting("the leader to start the update", remedy=str(error))  # it may have done so nonetheless
+            return Waiting("the update to start", remedy=str(error))  # it may have done so nonetheless
         return Done(None)
 
 

@@ -101,7 +101,7 @@ def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | 
     """
     report = view.nodes[node].report
     if report is None:
-        return f"a report from {node}"
+        return f"a response from {node}"
     if report.ingress is None or not report.ingress.is_enabled:
         return None
     if report.ingress.routes != routes_digest(view.schedule.routes):

@@ -69,7 +69,8 @@ def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience
     """
     servers = re.findall(r"(?m)^nameserver\s+(\S+)", resolv_conf.read_text("latin-1")) if resolv_conf.exists() else []
     if not servers:
-        yield Finding(Check.NAMES, Outcome.SKIPPED, f"outside names are not tested: {resolv_conf} has no name server")
+        text = f"{resolv_conf} has no name server, so containers may not resolve internet domains; add one if they must"
+        yield Finding(Check.NAMES, Outcome.SKIPPED, text)
         return
     with ThreadPoolExecutor(len(servers)) as pool:
         errors = list(

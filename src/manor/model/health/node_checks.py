@@ -35,11 +35,16 @@ def check_cluster(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield what any node can tell, with or without a leader."""
     status, partition = snapshot.status, snapshot.status.partition
     if status.leader is None:
+        cause = "the cluster has no leader"
+        remedy = "An election needs manor to run on more than half of the nodes."
+        if len(snapshot.nodes) == 1:
+            cause = f"manor on {status.hostname} is not ready"
+            remedy = "After a start, this takes a few seconds."
         yield snapshot.problem(
             Kind.NO_LEADER,
             "critical",
-            "the cluster has no leader, so nothing is scheduled and the state of services is unknown",
-            remedy="Instances keep running. An election needs manor to run on more than half of the nodes.",
+            f"{cause}, so nothing is scheduled and the state of services is unknown",
+            remedy=f"Instances keep running. {remedy}",
             command=("manor", "doctor"),
         )
     elif not snapshot.from_leader:
@@ -116,7 +121,7 @@ def _awaiting_schedule(snapshot: HealthSnapshot) -> Iterator[Problem]:
         yield snapshot.problem(
             Kind.AWAITING_SCHEDULE,
             "critical",
-            f"{name_nodes(held, 'has', 'have')} booted, and services wait there until a leader's schedule is applied",
+            f"{name_nodes(held, 'has', 'have')} booted, and services wait there until the current schedule is applied",
             nodes=held,
             since=min(map(min, held.values())),
             remedy=remedy if startable else "They were stopped or moved meanwhile, and must not start there.",
@@ -181,16 +186,16 @@ def _missing_data(snapshot: HealthSnapshot) -> Iterator[Problem]:
             "warning",
             "there is no schedule yet, so the state of services is unknown",
             subject="schedule",
-            remedy="The first one follows the election within seconds, unless the scheduler fails.",
+            remedy="The first one is made within seconds, unless the scheduler fails.",
         )
     if hosts := [host for host in alive if snapshot.nodes[host].report is None]:
         yield snapshot.problem(
             Kind.DATA_MISSING,
             "warning",
-            f"{name_nodes(hosts, 'has', 'have')} not reported to the leader, so what runs there is unknown",
+            f"{name_nodes(hosts, 'has', 'have')} not responded yet, so what runs there is unknown",
             subject="reports",
             nodes=hosts,
-            remedy="Reports arrive seconds after an election. If this lasts, check the node's clock and firewall.",
+            remedy="That takes a few seconds. If this lasts, check the node's clock and firewall.",
         )
     hosts = sorted(set(_hostnames(snapshot, usage.missing)).intersection(alive))
     if usage.error is not None or hosts:

@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec import UNSET
+
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
@@ -52,6 +54,15 @@ def logs_command(snapshot: HealthSnapshot, name: str, *services: str) -> Sequenc
     if is_compose_project(snapshot.scheduled, name):
         return "manor", "logs", "-p", name, *services
     return "manor", "logs", name
+
+
+def can_roll_back(role: RoleInfo) -> bool:
+    """Return whether `manor rollback` has a target, and is not on its way there already."""
+    if role.update is not None:
+        return role.update.phase is not Phase.REVERTING and not role.update.rollback
+    if role.rollback_to is UNSET:
+        return len(role.versions) > 1
+    return role.rollback_to is not None
 
 
 def _releases(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
@@ -130,8 +141,9 @@ def _crash_loop(
             name_nodes(instance.node for instance in looping),
             sum(instance.restarts for instance in looping),
         )
+        role = snapshot.roles[name]
         remedy = "Read its last output."
-        if not any(_rolled_back(snapshot, name, snapshot.roles[name])):
+        if can_roll_back(role) and not any(_rolled_back(snapshot, name, role)):
             remedy += " If a release caused this, roll back."
         yield snapshot.problem(
             Kind.CRASH_LOOP,
@@ -342,7 +354,7 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
         message,
         role=name,
         since=since,
-        remedy="Remove the obstacle and let the update continue, or roll back.",
+        remedy=f"Remove the obstacle and let the update continue{', or roll back' if can_roll_back(role) else ''}.",
         command=_explain_command(snapshot, name),
     )
 
@@ -417,7 +429,7 @@ def _waiting_job(snapshot: HealthSnapshot, name: str, command: str, node: str) -
         role=name,
         subject=command,
         nodes=[node],
-        remedy=f"It resumes when {node} reports the end, or the run times out. If {node} is gone for good, forget it.",
+        remedy=f"It resumes when {node} confirms the end, or the run times out. If {node} is gone for good, forget it.",
         command=f"manor node forget {node}",
     )
 

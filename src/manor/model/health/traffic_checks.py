@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from manor.model.health.role_checks import logs_command
+from manor.model.health.role_checks import can_roll_back, logs_command
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import EARLIER_OFFSET_S
 from manor.model.ingress.hangs import HUNG, STALLED
@@ -109,7 +109,7 @@ def _advise(role: RoleInfo, behind: list[str]) -> str:
     if role.verdict is not None and role.verdict.version in role.failed_versions:
         progress = "was" if role.update is None else "is being"
         return f"{role.verdict.version} {progress} rolled back. If the errors continue, read {output}."
-    return f"Read {output}. If a release caused this, roll back."
+    return f"Read {output}. If a release caused this, roll back." if can_roll_back(role) else f"Read {output}."
 
 
 def _outcomes(snapshot: HealthSnapshot, query: str) -> defaultdict[tuple[str, str], Counter[str]]:

@@ -74,8 +74,8 @@ def describe_initialization(role: RoleRound, daemon: str) -> str:
     if update.rollback:
         return f"{daemon} of {role.incoming_version} to become ready"
     if _is_restarting(role, update, daemon):
-        reason = "that would only start it again"
-    elif update.kept_because is not None and daemon not in role.state.databases:
+        return f"{daemon} to become ready after its restart"
+    if update.kept_because is not None and daemon not in role.state.databases:
         reason = update.kept_because
     elif daemon in role.state.databases:
         reason = "it may be importing or upgrading its data"

@@ -53,8 +53,8 @@ def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[
         source = f"is{extent} from release {origin}, so it " if origin else ""
         jobs = _quoted([*role.migrations, *completed])
         warnings.append(
-            f"the data for {', '.join(sorted(doubtful))} {source}may not have seen {jobs} of the running release"
-            f" {role.version}, which manor does not run by itself."
+            f"the data for {', '.join(sorted(doubtful))} {source}may lack the changes that {jobs} made for the"
+            f" running release {role.version}. manor does not migrate it by itself."
             f" Afterwards, either {_way_back(project, role, origin)}, or {_way_forward(project, role, completed)}"
         )
     return warnings

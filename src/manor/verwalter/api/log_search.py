@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.lithos import process_config as lithos
+from manor.model.names import name_instance
 from manor.model.output_page import LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery
 
 PAGE_CHARACTERS_MAX: Final = 4 * 2**20
@@ -79,7 +80,9 @@ class LogSearch:
             self._pass = None
         for name, log in self._logs.items():
             if log.reader.take_gap():
-                self.warnings.append(f"{name}: log rotation may have deleted lines before they were read")
+                self.warnings.append(
+                    f"{name_instance(name)}: log rotation may have deleted lines before they were read"
+                )
         warnings, truncated, self.warnings, self._truncated = self.warnings, self._truncated, [], False
         names = [file.name for file in files]
         return OutputPage(lines, "", truncated, self._pass is not None, warnings, names, filtered=True)
@@ -97,7 +100,7 @@ class LogSearch:
             if line is None or last is None:
                 yield line
             else:
-                tail = tails[line.instance if self._query.per_instance else ""]
+                tail = tails[name_instance(line.instance) if self._query.per_instance else ""]
                 self._truncated |= len(tail) == last
                 tail.append((number, line))
         yield from (line for _, line in heapq.merge(*tails.values()))
@@ -112,4 +115,4 @@ class LogSearch:
                 when = datetime.fromtimestamp(oldest / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
                 has_excerpt = lithos.first_time(file.path, self._rotations_kept + 1) is not None
                 kept = "only some lines" if has_excerpt else "nothing"
-                self.warnings.append(f"{file.name}: log rotation has kept {kept} older than {when}")
+                self.warnings.append(f"{name_instance(file.name)}: log rotation has kept {kept} older than {when}")

@@ -106,7 +106,7 @@ class PinActions:
         pin = self.pins[key]
         if pin.replication is not None:
             if any(node.state == "alive" and not node.reported for node in self.nodes.values()):
-                raise VolumeActionRefused("not every node has reported its volumes yet; try again in a few seconds")
+                raise VolumeActionRefused("not every node has listed its volumes yet; try again in a few seconds")
             reports = {host: node.storage for host, node in self.nodes.items() if node.storage and node.state != "dead"}
             if refusal := why_not_abandon(key, pin.replication.image, reports):
                 raise VolumeActionRefused(refusal)
@@ -204,7 +204,7 @@ class PinActions:
             return
         for host, node in self.nodes.items():
             if node.state != "dead" and not (node.reported and node.runs_operations):
-                cause = "runs an older manor" if node.reported else "does not report"
+                cause = "runs an older manor" if node.reported else "does not respond"
                 raise VolumeActionRefused(
                     f"{stale} has a stale copy, which is a risk while {host} {cause}; fix that, "
                     f"or delete the copy with `manor volumes remove {key} --node {stale}`"

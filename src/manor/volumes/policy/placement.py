@@ -42,7 +42,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
         if not majority:
             why = "this partition has no majority"
         elif silent:
-            why = f"{silent[0]} has not reported its volumes"
+            why = f"{silent[0]} has not listed its volumes"
         elif known:
             host = known[0]
         else:
@@ -103,7 +103,7 @@ def why_unavailable(
 ) -> Wait | None:
     """Return why nothing may use a volume now, or None."""
     if pin is None or pin.state is State.CHOSEN:
-        why = why_unpinned or "waiting for a majority of the nodes to store the choice"
+        why = why_unpinned or "the choice is being recorded"
         return Wait("unpinned", f"has no node yet: {why}")
     if pin.lock is not None:
         return Wait("locked", f"is locked for {pin.lock.reason}")

@@ -86,7 +86,7 @@ def _pause_hazardous_rollback(role: RoleRound, version: str) -> None:
     if role.state.update is None or not is_earlier(role, version):
         return
     if hazards := hazards_of_change(role, version):
-        remedy = f"`verwalter-ctl update {role.name} resume` continues anyway, and `revert` keeps {role.state.version}"
+        remedy = f"`manor rollback -p {role.name}` keeps {role.state.version}; or resume the update in the web UI"
         rollback.pause_update(role, f"{hazards[0].consequence}; {remedy}")
 
 

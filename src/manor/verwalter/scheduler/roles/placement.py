@@ -98,7 +98,7 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
     if node.mode != "active" and not stays_despite_drain:
         return node.mode
     if not node.reported:
-        return "no report yet"
+        return "has not responded yet"
     if node.supervisor_stopped and request.sandbox is not None:
         return "lithos does not run; see `systemctl status lithos` there"
     if node.container_format < request.container_formats.get(slot, 1):  # it was down during an upgrade

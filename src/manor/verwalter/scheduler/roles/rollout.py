@@ -295,7 +295,7 @@ def _awaits_unmanaged(role: RoleRound, update: Update, daemons: Sequence[str], s
         unmanaged = _unmanaged_hosts(role, daemon)
         elsewhere = {host: count for host, count in role.placed(daemon, slot).items() if host not in unmanaged}
         if unmanaged and role.ready(daemon, slot, elsewhere, any_age=True) == sum(elsewhere.values()):
-            role.waits_for = f"verwalter on {name_nodes(unmanaged)}, where {daemon} runs; it does not respond"
+            role.waits_for = f"manor on {name_nodes(unmanaged)}, where {daemon} runs; it does not respond"
             _suspend_timeout(role, update)
             return True
     return False
