@@ -130,7 +130,7 @@ def write_files(directory, files):
         (directory / name).write_text(text)
 
 
-def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, meanwhile=None):
+def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, meanwhile=None, labels=None):
     """Give each service an image that is named after its build steps, so that a changed config shows too."""
     containers = yaml.load(vagga_file.read_text(), yaml.BaseLoader)["containers"] if vagga_file else {}
     for name, container in containers.items():

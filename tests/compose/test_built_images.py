@@ -1,6 +1,7 @@
 """What a deployment learns from a service's built image: its VOLUMEs, the files that volumes hide, and file times."""
 
 import os
+import re
 import shutil
 import subprocess
 from unittest.mock import Mock
@@ -11,6 +12,7 @@ import pytest
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.assemble.build_images import build as build_images
+from manor.deployment.assemble.build_images import build_roles
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
@@ -20,6 +22,7 @@ from manor.deployment.assemble.volume_notices import check_built_volumes
 from manor.deployment.file_times import image_times
 from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.options import DeployOptions
 from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import routes_of
@@ -259,3 +262,26 @@ def test_only_a_service_that_runs_needs_a_command(project, monkeypatch):  # noqa
     assert build(scale=0) == []
     with pytest.raises(DeployFailed, match="no default command"):
         build(scale=1)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [
+        ("image: 'oci:image:absent'", "manor: web, worker: cannot pull oci:"),
+        ("build: app", 'manor: web, worker: building at STEP "RUN /absent"'),
+    ],
+)
+def test_a_failed_build_names_the_services_and_none_of_the_tools(project, monkeypatch, source, cause):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    write_layout(project.root / "image", [layer("library")])
+    (project.root / "app").mkdir()
+    (project.root / "app/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\nRUN /absent\n")
+    (project.root / "vagga.yaml").unlink(missing_ok=True)
+    compiled = Compiled(project.root, f"services: {{web: {{{source}}}, worker: {{{source}}}}}")
+    (project.root / "vagga.yaml").write_text(compiled.files["vagga.yaml"])
+    roles = {"shop": ProjectRole(image="shop-web")}
+    with pytest.raises(DeployFailed) as raised:
+        build_roles(DeployOptions(), project.root, roles, QuietDisplay(Mock()), labels=compiled.native.labels)
+    assert cause in str(raised.value)
+    assert not re.search("vagga|skopeo|buildah|shop-web|ARG|-->", str(raised.value).replace(str(project.root), ""))

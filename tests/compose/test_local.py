@@ -187,7 +187,7 @@ def test_another_up_keeps_the_services_that_run(project, prepare):
         assert manor(project, "up", "-d", "web").returncode == 0
         wait_until(lambda: page(project) == "a")
         assert started_by("--profile", "db") == ["db", "job", "proxy", "worker"]  # web is healthy once it reaches db
-        for name, cause in (("broken", "service `broken`"), ("typo", "`missing` cannot be started")):
+        for name, cause in (("broken", "manor up: broken: "), ("typo", "`missing` cannot be started")):
             failed = manor(project, "up", "-d", "--profile", name, name)
             assert failed.returncode == 1 and cause in failed.stderr, failed.stderr
         project.write("compose.yaml", text.replace("8000:80", "8001:80"))

@@ -34,6 +34,7 @@ from manor.deployment.assemble.build_context import IMAGE_FILES, describe_file
 from manor.deployment.assemble.image_files import read_image_files
 from manor.kernel.files import remove_tree
 from manor.kernel.holes import copy_content, write_range
+from manor.vagga.errors import label_options, notice, use_labels
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.context_modes import normal_mode
 
@@ -167,7 +168,13 @@ class Worker:
         # This leaves buildah the layers of any image that fits on the disk, so that the next build can reuse them.
         settings = f"layers-max-size: {shutil.disk_usage(DISK).total * 3 // 5}"
         environ = os.environ | {"REGISTRY_AUTH_FILE": "/run/auth.json", "VAGGA_SETTINGS": settings}
-        options = ["--builder=buildah", "--layered", *["--refresh"] * request.refresh]
+        use_labels(request.labels)
+        options = [
+            "--builder=buildah",
+            "--layered",
+            *["--refresh"] * request.refresh,
+            *label_options(request.labels),
+        ]
         start_vagga = partial(
             subprocess.Popen,
             [VAGGA, "--file", ".vagga/generated.yaml", "_build", *options, *request.containers], cwd=self._copy.root,
@@ -201,7 +208,7 @@ class Worker:
             _empty_store()
             if not has_cache:
                 return Reply(error=f"the build failed, and {describe_limit(DISK)}")
-            self._output.put(f"vagga: warning: {describe_limit(DISK)}; building again without the cache")
+            self._output.put(notice(f"warning: {describe_limit(DISK)}; building again without the cache"))
             return self._run(start_vagga, has_cache=False)
         if _oom_kills() != earlier_kills:
             hint = f"a process was killed for lack of memory (add swap, or raise `memory-percent` in {protocol.CONFIG})"

@@ -18,7 +18,7 @@ from manor.compose import scheduling
 from manor.compose.bind_sources import BindSources
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
 from manor.compose.hooks import hook_options
-from manor.compose.images import base_containers, project_root
+from manor.compose.images import base_containers, label_containers, project_root
 from manor.compose.mounts import Mounts
 from manor.compose.orphans import find_orphans, with_orphans
 from manor.compose.parser.model import Data, Diagnostics, Project
@@ -72,6 +72,7 @@ class CompiledProject(msgspec.Struct, frozen=True, kw_only=True):
     sources: BindSources
     spec: ReleaseSpec = msgspec.field(default_factory=ReleaseSpec)
     images: dict[str, str] = {}  # daemon or command -> container
+    labels: dict[str, str] = {}  # generated container -> its services, for the output of a build
     volumes: dict[str, Data] = {}  # the named ones that the file mounts, with their options
     mounts: dict[str, Mounts] = {}  # by service
     configs: dict[str, ContainerConfig] = {}  # by service, without the image's part
@@ -121,6 +122,7 @@ def compile_release(project: Project, target: Target, diagnostics: Diagnostics) 
         name=project.name,
         root=root,
         containers={name: container | {"layered": True} for name, container in containers.items()},
+        labels={name: label for name, label in label_containers(bases).items() if name in containers},
         sources=BindSources(project, target, root, diagnostics),
     )
     processes = []
@@ -241,6 +243,7 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     container = f"{native.name}-{service.name}"
     steps = [Tagged("Container", base), *mounts.steps]
     native.containers[container] = {"setup": steps, "auto-clean": True}
+    native.labels[container] = service.name
     if base in native.containers:  # and not in the project's own vagga.yaml
         native.containers[container]["layered"] = True
 

@@ -61,6 +61,17 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
     return containers, names
 
 
+def label_containers(containers: Mapping[str, str]) -> dict[str, str]:
+    """Return what a build's output calls each container: its services. `containers` has that of each service."""
+    users: dict[str, list[str]] = {}
+    for service, container in sorted(containers.items()):
+        users.setdefault(container, []).append(service)
+    return {
+        container: ", ".join(services) if len(services) <= 3 else f"{services[0]} and {len(services) - 1} more"
+        for container, services in users.items()
+    }
+
+
 def _builders(services: Iterable[Service]) -> dict[str, Service]:
     """Return the services that have a build, by each name under which another one can use its result."""
     builders = {}

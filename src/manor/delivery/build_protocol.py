@@ -58,6 +58,7 @@ class Build(msgspec.Struct, tag=True):
     containers: list[str]
     refresh: bool
     credentials: bytes  # `Credentials`, encrypted for the worker, because another node may forward them
+    labels: dict[str, str] = {}  # what the output calls the containers; an older node ignores them
 
 
 class Credentials(msgspec.Struct):

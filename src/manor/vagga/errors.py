@@ -10,6 +10,9 @@
         SetupError            124   the container or its program could not be started
 
 `cli/main.py` prints the message after `vagga: `.
+
+manor generates the containers of a Compose project, whose user knows only its services. So manor labels each container
+with those. A build with labels speaks as manor, and leaves out vagga's steps and the programs behind them.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -115,6 +118,7 @@ def cleanup_on_signal() -> Iterator[None]:
 
 _warned: set[str] = set()
 _quiet = False
+_labels: dict[str, str] = {}
 
 
 def be_quiet() -> None:
@@ -127,11 +131,39 @@ def is_quiet() -> bool:
     return _quiet
 
 
+def use_labels(labels: Mapping[str, str]) -> None:
+    """Set the containers' labels for this process and the workers that it forks."""
+    _labels.clear()
+    _labels.update(labels)
+
+
+def label_options(labels: Mapping[str, str]) -> list[str]:
+    """Return the options of `vagga _build` that set these labels."""
+    return [f"--label={container}={label}" for container, label in labels.items()]
+
+
+def label_of(container: str) -> str | None:
+    return _labels.get(container)
+
+
+def name_container(container: str) -> str:
+    return _labels.get(container, f"container `{container}`")
+
+
+def notice(text: str) -> str:
+    """Mark a line as our own, among the output of a build's programs."""
+    return f"{'manor' if _labels else 'vagga'}: {text}"
+
+
+def describe_failure(program: str, cause: str) -> str:
+    return cause if _labels else f"{program} failed: {cause}"
+
+
 def warn(text: str) -> None:
     """Print a warning, once per run."""
     if text not in _warned and not _quiet:
         _warned.add(text)
-        print(f"vagga: warning: {redact_urls(text)}", file=sys.stderr, flush=True)
+        print(notice(f"warning: {redact_urls(text)}"), file=sys.stderr, flush=True)
 
 
 def full_disk(place: Path) -> str:

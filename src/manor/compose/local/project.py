@@ -24,7 +24,7 @@ from manor.compose.container import extension_command, image_overrides
 from manor.compose.current_tags import CurrentTags
 from manor.compose.hooks import pre_stop_timeout_s, read_hooks
 from manor.compose.image_choice import KnownImages, choose_images
-from manor.compose.images import base_containers, project_root
+from manor.compose.images import base_containers, label_containers, project_root
 from manor.compose.keys import Treatment, keys_treated
 from manor.compose.local import channel
 from manor.compose.local.background import BackgroundRun, follow_file
@@ -67,7 +67,7 @@ from manor.vagga.build.garbage_collection import ALL_IDS, remove_paths, widest_m
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.builder_choice import BuilderKind
-from manor.vagga.errors import WorkerFailed
+from manor.vagga.errors import use_labels
 from manor.vagga.id_ranges import maps_for
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
@@ -169,16 +169,12 @@ def run_project(
 
 
 def _build(images: Images, containers: dict[str, str], options: BuildOptions) -> dict[str, Image]:
-    """Return each service's image. An error names the services, as users do not know their generated containers."""
+    """Return each service's image. Messages name the services, as users do not know their generated containers."""
+    use_labels(label_containers(containers))
     try:
         built = build(images, sorted(set(containers.values())), options)
-    except WorkerFailed as error:
-        text = str(error)
-        for container in set(containers.values()):
-            services = sorted(f"`{name}`" for name, used in containers.items() if used == container)
-            label = f"{'service' if len(services) == 1 else 'services'} {', '.join(services)}"
-            text = text.replace(f"container `{container}`", label).replace(f"of `{container}`", f"of {label}")
-        raise WorkerFailed(text, error.exit_status) from None
+    finally:
+        use_labels({})
     return {name: built[container] for name, container in containers.items()}
 
 

@@ -20,6 +20,7 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.kernel.startup import importing
 from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
+from manor.vagga.errors import label_options
 from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
@@ -36,8 +37,48 @@ _LATER_STEPS: Final = (
     "client.failed_requests",
     "client.killed_servers",
 )
-_REPEATED_NAME: Final = re.compile(r"^\[(\S+)\] (?:vagga: )?(?=\1[ .])")  # the prefix of parallel builds
-_BUILDER: Final = re.compile(r"vagga: (?:building|pulling \S+) with (docker|buildah)$")
+_REPEATED_NAME: Final = re.compile(r"^\[([^\]]+)\] (?:vagga: )?(?=\1[ .:])")  # the prefix of parallel builds
+_BUILDER: Final = re.compile(r"(?:vagga|manor): (?:building|pulling \S+) with (docker|buildah)$")
+# buildah's layer ids, and the instructions that vagga adds to a Dockerfile or renames.
+_BOOKKEEPING: Final = re.compile(r"(\[[^\]]+\] )*(--> (Using cache )?[0-9a-f]+$|STEP \d+/\d+: (ARG |FROM localhost/))")
+_WARNING: Final = re.compile("(vagga|manor): warning: ")
+
+
+class BuildOutput:
+    """Shows the lines that vagga prints, here or on a node, and keeps those that would explain a failure."""
+
+    def __init__(self, display: Display, lines_kept: int) -> None:
+        self.last_lines = collections.deque[str](maxlen=lines_kept)
+        self.builders = set[str]()
+        self.is_built = False
+        self._display = display
+        self._prefixes = set[str]()
+        self._last_prefix = ""
+
+    def add(self, line: str) -> None:
+        prefix = line.partition("]")[0]
+        if _REPEATED_NAME.match(line):
+            self._prefixes.add(prefix)
+        # vagga ends with the output of the build that failed.
+        if prefix in self._prefixes and prefix != self._last_prefix:
+            self._last_prefix = prefix
+            self.last_lines.clear()
+        line = _REPEATED_NAME.sub("", line)
+        builders = _BUILDER.findall(line)
+        self.builders.update(builders)
+        if isinstance(self._display, QuietDisplay) and (builders or _BOOKKEEPING.match(line)):
+            return
+        self.last_lines.append(line)
+        # A warning may be why the release will not start.
+        if _WARNING.search(line):
+            self._display.say(line)
+        elif not self.is_built:
+            show_progress(self._display, line)
+
+
+def shown_labels(display: Display, labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels of a build's containers, or none if the user has asked for details."""
+    return dict(labels) if isinstance(display, QuietDisplay) else {}
 
 
 def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
@@ -65,6 +106,7 @@ def build_roles(
     display: Display,
     file: Path | None = None,
     meanwhile: Callable[[], None] = lambda: None,
+    labels: Mapping[str, str] = {},
 ) -> bool:
     """Build the roles' images, and return True.
 
@@ -79,6 +121,7 @@ def build_roles(
     if builder is BuilderKind.NODE:
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
     command += [f"--builder={builder}"] if builder else []
+    command += label_options(shown_labels(display, labels))
     images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
     build(directory, images, display, command + ["--refresh"] * options.pull, meanwhile)
     return True
@@ -98,9 +141,7 @@ def build(
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
         return
-    last_lines: collections.deque[str] = collections.deque(maxlen=LAST_LINES)
-    is_built = threading.Event()
-    builders = set[str]()
+    output = BuildOutput(display, LAST_LINES)
     process = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
         [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
@@ -108,23 +149,9 @@ def build(
 
     def relay() -> None:
         assert process.stderr is not None
-        labels = set[str]()
-        previous = ""
         with process.stderr:
             for line in filter(None, map(str.strip, process.stderr)):
-                label = line.partition(" ")[0]
-                if _REPEATED_NAME.match(line):
-                    labels.add(label)
-                if label in labels and label != previous:  # vagga ends with the output of the build that failed
-                    previous = label
-                    last_lines.clear()
-                line = _REPEATED_NAME.sub("", line)
-                last_lines.append(line)
-                builders.update(_BUILDER.findall(line))
-                if "vagga: warning: " in line:  # it may be why the release will not start
-                    display.say(line)
-                elif not is_built.is_set():
-                    show_progress(display, line)
+                output.add(line)
         process.wait(BUILD_TIMEOUT_S)
 
     relaying = threading.Thread(target=relay, name="vagga-output")
@@ -136,9 +163,10 @@ def build(
         names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
     if len(names) < len(containers):
         relaying.join()
-        raise DeployFailed("\n    ".join(["the build failed:", *last_lines]))
-    is_built.set()
-    if last_lines or not isinstance(display, QuietDisplay):
+        raise DeployFailed("\n    ".join(["the build failed:", *output.last_lines]))
+    output.is_built = True
+    builders = output.builders
+    if output.last_lines or not isinstance(display, QuietDisplay):
         show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
 
 

@@ -218,13 +218,14 @@ class _Builder(Protocol):
 
 
 class _LocalBuild(Struct, frozen=True):
-    source: ComposeSource
+    source: Compilation
     display: Display
 
     def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
         source = self.source
         options = replace(source.options, pull=refresh)
-        build_roles(options, source.root, {source.name: role}, self.display, source.vagga_file, preload_steps)
+        roles = {source.name: role}
+        build_roles(options, source.root, roles, self.display, source.vagga_file, preload_steps, source.native.labels)
         return role
 
     def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]:

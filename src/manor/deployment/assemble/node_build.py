@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import hashlib
 import os
@@ -30,7 +29,7 @@ from manor.delivery.names import check_image_name
 from manor.delivery.progress import Display, say_detail, show_row
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_context import IMAGE_FILES, BuildContext
-from manor.deployment.assemble.build_images import LAST_LINES, show_progress
+from manor.deployment.assemble.build_images import LAST_LINES, BuildOutput, shown_labels
 from manor.deployment.assemble.compilation import ARCHITECTURES, Compilation
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.missing_images import images_to_send
@@ -137,7 +136,9 @@ class NodeBuild:
             for name, container in compose.native.containers.items()
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
-        self._ask(protocol.Build(dump({"containers": containers}), sorted({*role.images.values()}), refresh, sealed))
+        wanted = sorted({*role.images.values()})
+        labels = shown_labels(self._display, compose.native.labels)
+        self._ask(protocol.Build(dump({"containers": containers}), wanted, refresh, sealed, labels))
         paths = self._describe_all(self._follow())
         show_row(self._display, "build", "ready")
         images = {process: paths[container] for process, container in role.images.items()}
@@ -194,17 +195,13 @@ class NodeBuild:
         return reply
 
     def _follow(self) -> list[str]:
-        last_lines: collections.deque[str] = collections.deque(maxlen=2 * LAST_LINES)
+        output = BuildOutput(self._display, 2 * LAST_LINES)
         while True:
             reply = self._exchange(protocol.Poll())
             for line in reply.lines:
-                last_lines.append(line)
-                if "vagga: warning: " in line:
-                    self._display.say(line)
-                else:
-                    show_progress(self._display, line)
+                output.add(line)
             if reply.error:
-                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *last_lines]))
+                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *output.last_lines]))
             if reply.images is not None:
                 return reply.images
 

@@ -22,6 +22,7 @@ from manor.lithos.formats.container_file import read_container
 from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
+from manor.vagga.errors import label_options
 
 CONFIG = "/config/service.yaml"
 
@@ -41,7 +42,8 @@ def _build_and_deliver(cluster: Cluster, agent: Client, compose: Compilation, se
             release = _release(compose, container, Path(built.image))
             on_node.deliver(release)
     else:
-        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered"])
+        labels = label_options(compose.native.labels)
+        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered", *labels])
         release = _release(compose, container, compose.root / ".vagga" / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value

@@ -20,7 +20,15 @@ from manor.vagga.build.image_lookup import Images, image_key
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
 from manor.vagga.builder_choice import BuilderKind
-from manor.vagga.errors import ConfigurationError, NeedsBuild, PreparationError, UnknownVersion, WorkerFailed, warn
+from manor.vagga.errors import (
+    ConfigurationError,
+    NeedsBuild,
+    PreparationError,
+    UnknownVersion,
+    WorkerFailed,
+    name_container,
+    warn,
+)
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Image, exclusive_lock
 from manor.vagga.inputs.downloads import Fetcher
@@ -141,17 +149,18 @@ def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
     try:
         now = images.versions.version(name)
     except UnknownVersion as error:
-        raise PreparationError(f"container `{name}`: `{error.missing}` is still missing after the build") from None
+        raise PreparationError(f"{name_container(name)}: `{error.missing}` is still missing after the build") from None
     if now != built:
         changed = "; ".join(changes_of(images, name)[:3])
-        warn(f"files of container `{name}` were changed during the build, and the next call builds again: {changed}")
+        subject = name_container(name)
+        warn(f"files of {subject} were changed during the build, and the next call builds again: {changed}")
 
 
 def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
     """Build a container whose dependencies are built. Returns its version, or None if another process built it."""
     images.look_again()  # others were built meanwhile
     maps, store = images.maps(name), images.store
-    with exclusive_lock(store.versions / f".{name}.lock", f"builds container `{name}`"):
+    with exclusive_lock(store.versions / f".{name}.lock", f"builds {name_container(name)}"):
         if not how.is_needed_anyway and not images.needs_build(name):
             return None
         order = _order(images, name, how, maps)

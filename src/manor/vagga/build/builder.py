@@ -25,7 +25,15 @@ from manor.config.errors import ManorError
 from manor.kernel import mounts
 from manor.vagga.build.cache_keys import RecipeStep, Versions, digest
 from manor.vagga.build.user_namespace import CallParent
-from manor.vagga.errors import PreparationError, StepFailed, UnknownVersion, describe_os_error, full_disk, is_quiet
+from manor.vagga.errors import (
+    PreparationError,
+    StepFailed,
+    UnknownVersion,
+    describe_os_error,
+    full_disk,
+    is_quiet,
+    label_of,
+)
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.layers import (
     Layer,
@@ -108,6 +116,7 @@ class Builder:
     def __init__(self, order: BuildRequest, ask: CallParent) -> None:
         self._order = order
         self._ask = ask
+        self._label = label_of(order.name)
         self._versions = order.versions
         self._done = Progress()
         self._began = time.time()
@@ -180,9 +189,12 @@ class Builder:
         else:
             key = self._key(_layer_kind(step), counted.counts, identity)
             force = self._order.force or (step.remote and self._order.refresh_before > 0) or self._is_doubted(step, key)
-            header = f"{self._order.name} {number}/{len(self._order.container.setup)} {step.title}"
+            header = self._header(f"{number}/{len(self._order.container.setup)} {step.title}", step.activity)
             how = self._layer(key, header, log, force, lambda: self._make_step(key, header, log, step, number, counted))
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
+
+    def _header(self, step: str, activity: str) -> str:
+        return f"{self._order.name} {step}" if self._label is None else f"{self._label}: {activity}"
 
     def _is_doubted(self, step: Step, key: str) -> bool:
         cached = find_step_layers(self._order.store, key) if step.remote else []
@@ -301,7 +313,9 @@ class Builder:
 
     def _end(self, log: BinaryIO) -> None:
         """Add the final layer, which removes build dependencies and temporary files."""
-        began, key, header = time.time(), self._key("end", None, None), f"{self._order.name} end of build"
+        began = time.time()
+        key = self._key("end", None, None)
+        header = self._header("end of build", "finishing the image")
         how = self._layer(key, header, log, self._order.force, lambda: self._make(key, header, log, finish, 0, None))
         self._done.timings.append(f"{time.time() - began:9.3f} {how:6} end of build\n")
 
@@ -330,7 +344,7 @@ class Builder:
             (pulled for layer in done.layers for pulled in read_pulled(layer.directory)),
         )
         mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
-        if not is_quiet():
+        if not is_quiet() and self._label is None:
             seconds = time.time() - self._began
             counts = f"{done.reused} steps cached, {done.made} run"
             print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
@@ -383,6 +397,8 @@ class Builder:
             yield
         except (ManorError, OSError) as error:
             text = str(error) if isinstance(error, ManorError) else describe_os_error(error)
+            if self._label is not None:
+                raise PreparationError(f"{self._label}: {text}") from error
             look = f"; look inside with `vagga _run --step {number - 1} {name} sh`" if number and number > 1 else ""
             raise PreparationError(f"{where}: {text}{look}") from error
 

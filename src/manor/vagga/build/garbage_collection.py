@@ -18,7 +18,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
-from manor.vagga.errors import PreparationError, warn
+from manor.vagga.errors import PreparationError, notice, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.sparse import size_of
@@ -200,7 +200,7 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
         return 0
     failures = remove_paths(images, list(reasons))
     for failure in failures:
-        print(f"vagga: cannot remove {failure}", file=sys.stderr)
+        print(notice(f"cannot remove {failure}"), file=sys.stderr)
     remove_dangling_links(images)
     for path in store.links.iterdir() if store.links.is_dir() else ():
         if path.is_symlink() and not path.exists():

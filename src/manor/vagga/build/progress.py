@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from manor.vagga.errors import label_of, notice
+
 LAST_LINES: Final = 50  # shown when a build fails
 SHOWN_CHARACTERS: Final = 400
 NOTICE: Final = "vagga: "  # lines with this prefix stay on the screen
@@ -30,28 +32,30 @@ class Progress:
 
     def say(self, name: str, lines: Sequence[bytes]) -> None:
         """Show complete lines, given without their line endings."""
+        label = label_of(name) or name
         texts = [line.decode(errors="replace").rstrip("\r") for line in lines]
         self._said.setdefault(name, deque(maxlen=LAST_LINES)).extend(texts)
         if not self._redraws:
-            prefix = f"[{name}] ".encode() if self._several else b""
+            prefix = f"[{label}] ".encode() if self._several else b""
             sys.stderr.buffer.write(b"".join(prefix + line + b"\n" for line in lines))
             sys.stderr.flush()
             return
-        step, last = self._busy.get(name, (name, ""))
+        step, last = self._busy.get(name, (label, ""))
+        notices = (NOTICE, notice(""))
         for text in texts:
-            if text.startswith(f"{name} "):
+            if text.startswith((f"{name} ", f"{label}: ")):
                 step, last = text, ""
-            elif text.strip() and not text.startswith(NOTICE):
+            elif text.strip() and not text.startswith(notices):
                 last = text.rpartition("\r")[2]
         self._busy[name] = (step, last)
-        self._draw([text for text in texts if text.startswith(NOTICE)])
+        self._draw([text for text in texts if text.startswith(notices)])
 
     def end(self, name: str, *, failed: bool) -> None:
         """Remove a finished build's status line; after a failure, show its last output."""
         if self._redraws:
             self._busy.pop(name, None)
             said = self._said.pop(name, ())
-            self._draw([f"[{name}] {text}" for text in said] if failed else [])
+            self._draw([f"[{label_of(name) or name}] {text}" for text in said] if failed else [])
 
     def repeat(self, name: str) -> None:
         """Show a failed build's last output once more, if that of others may have buried it."""

@@ -17,7 +17,13 @@ from manor.config.errors import ManorError
 from manor.kernel import process
 from manor.vagga.build.progress import Progress
 from manor.vagga.build.user_namespace import start_child
-from manor.vagga.errors import WorkerFailed, cleanup_on_signal, describe_os_error
+from manor.vagga.errors import (
+    WorkerFailed,
+    cleanup_on_signal,
+    describe_os_error,
+    label_of,
+    notice,
+)
 
 BLOCK_BYTES: Final = 65536
 
@@ -74,7 +80,8 @@ def run_all(needs: Mapping[str, set[str]], work: Callable[[str], str | None], jo
     if failures:
         name, first = next(iter(failures.items()))
         progress.repeat(name)
-        raise WorkerFailed("\nvagga: ".join(str(failure.failure) for failure in failures.values()), first.exit_status)
+        others = [notice(str(failure.failure)) for failure in failures.values() if failure is not first]
+        raise WorkerFailed("\n".join([str(first.failure), *others]), first.exit_status)
     return done
 
 
@@ -135,5 +142,5 @@ def _collect(worker: _Worker) -> _Result:
     os.close(worker.output)
     os.waitpid(worker.pid, 0)
     if not text:
-        return _Result(failure=f"the build of `{worker.name}` was killed")
+        return _Result(failure=f"the build of `{label_of(worker.name) or worker.name}` was killed")
     return _RESULTS.decode(text)

@@ -12,7 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from manor.vagga.builder_choice import LOCAL_BUILDERS, add_builder_option, requested_builder
-from manor.vagga.errors import PreparationError, UsageError
+from manor.vagga.errors import (
+    PreparationError,
+    UsageError,
+    use_labels,
+)
 from manor.vagga.session import Session
 
 if TYPE_CHECKING:
@@ -76,12 +80,14 @@ def _build_options(options: Options) -> None:
         "--layered", action="store_true", help="build `layered` containers in layers, which can only be deployed"
     )
     add_builder_option(options, LOCAL_BUILDERS)
+    options.add_argument("--label", action="append", default=[], help=argparse.SUPPRESS)
     options.add_argument("names", nargs="+", metavar="NAME", help="the containers to build")
 
 
 def _build(session: Session, chosen: argparse.Namespace) -> int:
     from manor.vagga.build.image_lookup import Images
 
+    use_labels(dict(label.partition("=")[::2] for label in chosen.label))
     images = Images(session.project, with_layers=chosen.layered)
     for name in chosen.names:
         images.check_name(name)

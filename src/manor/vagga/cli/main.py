@@ -13,7 +13,7 @@ from collections.abc import Sequence
 
 from manor import VERSION
 from manor.config.errors import ConfigError, ManorError
-from manor.vagga.errors import Terminated, be_quiet, describe_os_error
+from manor.vagga.errors import Terminated, be_quiet, describe_os_error, notice
 from manor.vagga.redaction import redact_urls
 from manor.vagga.session import HELP, USAGE, Session, parse_flags
 from manor.vagga.warm_start.runner import hold_streams
@@ -34,25 +34,25 @@ def main(words: Sequence[str]) -> int:
         _print_error(str(error))
         return 126
     except ManorError as error:
-        _print_error(f"vagga: {error}")
+        _print_error(notice(str(error)))
         return error.exit_status
     except KeyboardInterrupt:
-        print("vagga: interrupted", file=sys.stderr)
+        print(notice("interrupted"), file=sys.stderr)
         return 130
     except Terminated:
-        print("vagga: interrupted", file=sys.stderr)
+        print(notice("interrupted"), file=sys.stderr)
         return 143
     except BrokenPipeError:  # exit as if killed by SIGPIPE
         _drop_output()
         return 128 + signal.SIGPIPE
     except OSError as error:
-        _print_error(f"vagga: {describe_os_error(error)}")
+        _print_error(notice(describe_os_error(error)))
         _drop_output()
         return 121
     except Exception as error:
         if os.environ.get("MANOR_LOG") in ("debug", "trace"):
             raise
-        _print_error(f"vagga: defect: {type(error).__name__}: {error}; MANOR_LOG=debug shows where")
+        _print_error(notice(f"defect: {type(error).__name__}: {error}; MANOR_LOG=debug shows where"))
         return DEFECT
 
 

@@ -24,7 +24,7 @@ import msgspec
 
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import UNFINISHED, remove_tree, write_whole
-from manor.vagga.errors import PreparationError
+from manor.vagga.errors import PreparationError, notice
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.settings import user_file
 from manor.vagga.warm_start.plan_cache import cache_directory
@@ -359,7 +359,7 @@ def exclusive_lock(path: Path, what: str) -> Iterator[None]:
         try:
             stack.enter_context(locked(path, wait=False))
         except BlockingIOError:
-            print(f"vagga: waiting for another process that {what}", file=sys.stderr, flush=True)
+            print(notice(f"waiting for another process that {what}"), file=sys.stderr, flush=True)
             stack.enter_context(locked(path))
         yield
 

@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 from manor.config.program_errors import error_lines
 from manor.kernel.files import remove_tree, write_whole
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
-from manor.vagga.errors import PreparationError, is_quiet, warn
+from manor.vagga.errors import PreparationError, describe_failure, is_quiet, notice, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.platforms import host_architecture, skopeo_options
 from manor.vagga.image_store.store import LAST_USE, Store, exclusive_lock, in_cache, refuse_link
@@ -173,7 +173,7 @@ class Fetcher:
         from manor.vagga.inputs.http_download import download  # urllib and ssl are slow to import
 
         if not is_quiet():
-            print(f"vagga: fetching {shown(url)}", file=sys.stderr, flush=True)
+            print(notice(f"fetching {shown(url)}"), file=sys.stderr, flush=True)
         download(url, to, certificates=self.settings.certificates, attempts=ATTEMPTS, timeout_s=WITHOUT_A_BYTE_S)
         if sha256 is not None:
             with open(to, "rb") as file:
@@ -230,7 +230,7 @@ class Fetcher:
                 if ": Digest did not match, expected sha256:" in str(error):  # skopeo has no exit status for it
                     text = "a layer is corrupt: its content does not match its digest"
                     raise PreparationError(f"{text} ({error}); export or push the image again") from None
-                raise
+                raise PreparationError(f"cannot pull {reference.removeprefix('docker://')}: {error}") from None
 
         def fetch(to: Path) -> None:
             if transport == "docker":
@@ -266,13 +266,13 @@ class Fetcher:
 
         name = reference.removeprefix("docker://")
         if not is_quiet():
-            print(f"vagga: pulling {name} with docker", file=sys.stderr, flush=True)
+            print(notice(f"pulling {name} with docker"), file=sys.stderr, flush=True)
         try:
             pull_image(name, architecture, to, refresh=self.refresh_before > 0)
         except PreparationError as error:
             if (self.requires_docker and not isinstance(error, IncompleteImage)) or shutil.which("skopeo") is None:
                 raise
-            warn(f"{error}; trying skopeo")
+            warn(f"{error}; trying without Docker")
             remove_tree(to)
             return False
         return True
@@ -339,7 +339,7 @@ def run_host(program: str, words: Sequence[str], more: Mapping[str, str] = {}) -
     if result.returncode != 0:
         errors = "\n".join(map(_plain, result.stderr.decode(errors="replace").splitlines()))
         cause = "; ".join(error_lines(errors)[-5:]) or f"status {result.returncode}"
-        raise PreparationError(f"`{program}` failed: {cause}")
+        raise PreparationError(describe_failure(f"`{program}`", cause))
     return result.stdout.decode(errors="replace")
 
 

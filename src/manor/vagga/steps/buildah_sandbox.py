@@ -10,7 +10,7 @@ from typing import Final
 
 from manor.config.program_errors import without_middle
 from manor.container.launch import BWRAP
-from manor.vagga.errors import StepFailed
+from manor.vagga.errors import StepFailed, describe_failure
 from manor.vagga.image_store.buildah_history import step_ids
 from manor.vagga.inputs.buildah_keys import KEY_VARIABLE
 from manor.vagga.steps.build_root import HOST_FILES, BuildRoot
@@ -71,7 +71,7 @@ def run_sandboxed(
         )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]
-        failure = BuildahFailed(f"buildah failed: {without_middle(causes[-1], 1000)}")
+        failure = BuildahFailed(describe_failure("buildah", without_middle(causes[-1], 1000)))
         failure.steps = steps
         raise failure from None
     return steps

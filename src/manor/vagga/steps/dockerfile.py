@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
-from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet
+from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet, notice
 from manor.vagga.image_store.buildah_history import record_build, record_failure
 from manor.vagga.image_store.buildah_storage import COMMITTED, stored_diff_ids
 from manor.vagga.image_store.kept_layout import KeptLayout
@@ -139,6 +139,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return self.file
 
     @property
+    def activity(self) -> str:
+        return f"building {self.file}"
+
+    @property
     def file(self) -> str:
         return os.path.normpath(self.path or f"{self.context or '.'}/Dockerfile")
 
@@ -226,7 +230,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         if isinstance(fetched, list):
             return self._build_with_buildah(guest, fetched, guest.counted, guest.container)
         self._check_unchanged(guest, guest.counted, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
-        guest.tell("vagga: built with docker")
+        guest.tell(notice("built with docker"))
         guest.pulled += msgspec.convert(fetched["pulled"], list[PulledImage])
         if fetched["downloads"]:
             guest.state.tools[DOWNLOADS] = {}
@@ -241,7 +245,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
         parsed = self._parse(files)
         if not is_quiet():
-            print("vagga: building with docker", file=sys.stderr, flush=True)
+            print(notice("building with docker"), file=sys.stderr, flush=True)
         job, inputs = fetcher.own_directory(), self.counts(files)
         (job / "inputs.json").write_bytes(msgspec.json.encode(inputs))
         context = self._copy_context(files, parsed, job)
@@ -353,7 +357,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         owner: str,
     ) -> Path:
         version = _buildah_version()
-        guest.tell("vagga: building with buildah")
+        guest.tell(notice("building with buildah"))
         job = guest.own_directory(guest.cache("buildah"))
         context = self._copy_context(guest.files, parsed, job)
         others = self._copy_others(guest.files, job)
@@ -549,5 +553,7 @@ def _credential_options(
     options += [f"--ssh={name}=/ssh/{name}" for name in ssh]
     mounts |= {f"/ssh/{name}": path for name, path in ssh.items()}
     if uses_ssh and not ssh:
-        guest.tell("vagga: `--mount=type=ssh` needs a running ssh-agent and `forward-ssh-agent: true` in your settings")
+        guest.tell(
+            notice("`--mount=type=ssh` needs a running ssh-agent and `forward-ssh-agent: true` in your settings")
+        )
     return options, mounts

@@ -56,6 +56,10 @@ class Image(Step, frozen=True):
         if problem := image_problem(self.reference):
             yield (), problem
 
+    @property
+    def activity(self) -> str:
+        return f"pulling {self.reference.removeprefix('docker://')}"
+
     def counts(self, files: ProjectFiles) -> CacheInputs:
         inputs = {
             **image_cache_inputs(self.reference, files),

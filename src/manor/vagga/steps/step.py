@@ -101,6 +101,11 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         line = f"{self.name} {' '.join(redact_urls(self.words).split())}".rstrip()
         return line if len(line) <= 70 else line[:69] + "…"
 
+    @property
+    def activity(self) -> str:
+        """What the step does, for the user of a Compose file."""
+        return "preparing the image"
+
 
 class FileSelectingStep(Step, frozen=True, kw_only=True):
     """A step that chooses files by rules."""
