@@ -39,11 +39,13 @@ def measure(what: str, nodes: int, victim: int, settings: dict[str, int]) -> lis
         Path(name, "config/alerts.yaml").write_text(json.dumps({"receivers": receivers, **settings}))
         with running(*agents):
             introduce(agents)
-            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
-            wait_until(lambda: agents[0].values("cantal_alerting_leader == 1") == {"instance=node-1": 1})
+            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
+            wait_until(
+                lambda: agents[0].values("cantal_alerting_leader == 1") == {"instance=node-1": 1}, tolerate=OSError
+            )
             died = time.monotonic()
             agents[victim - 1].signal(signal.SIGSTOP)
-            wait_until(lambda: f"node-{victim}" in down())
+            wait_until(lambda: f"node-{victim}" in down(), tolerate=OSError)
             first = Row(f"{what}: until Alertmanager has the alert", time.monotonic() - died, "s", "goal", GOAL_S)
-            wait_until(lambda: any(f"node-{victim} is down" in mail for mail in mails))
+            wait_until(lambda: any(f"node-{victim} is down" in mail for mail in mails), tolerate=OSError)
             return [first, Row(f"{what}: until the mail arrives", time.monotonic() - died, "s", "goal", GOAL_S)]

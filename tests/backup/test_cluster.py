@@ -9,11 +9,11 @@ import time
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.http.client import NotAuthorised
 from manor.ports import VERWALTER_PORT
 from tests.compose.deployment import Deployer
 from tests.demo.snapshot import installed_machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -51,7 +51,7 @@ def s3_repository(cluster, host, monkeypatch):
     cluster.file(host, "/etc/s3.json").write_text(json.dumps({"identities": [identity]}))
     server = ["weed", "server", "-dir=/srv", f"-ip={address}", "-master.telemetry=false", "-volume.max=100"]
     cluster.run(host, "systemd-run", *server, "-master.volumeSizeLimitMB=64", "-s3", "-s3.config=/etc/s3.json")
-    wait_until("the S3 server", lambda: cluster.connect(host, 8333).close() or True, within_s=120)
+    wait_until(lambda: cluster.connect(host, 8333).close() or True, "the S3 server", tolerate=NODE_ERRORS)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", keys["accessKey"])
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", keys["secretKey"])
     return [f"s3:http://{address}:8333/backups"]
@@ -107,7 +107,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         def has_both_backups():
             return len({backup["volume"] for backup in json.loads(manor("backup", "list", "--json"))}) == 2 or None
 
-        wait_until("the scheduled backups", has_both_backups, within_s=180)
+        wait_until(has_both_backups, "the scheduled backups", within_s=180, tolerate=NODE_ERRORS)
         check_deploy_rights(cluster, old, token, key)
         cluster.kill_node(old)
 

@@ -5,9 +5,9 @@ import shutil
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200)]
 
@@ -46,19 +46,23 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
                 incoming = f"chain i {{ type filter hook prerouting priority -400; ip saddr {address} drop; }}"
                 outgoing = f"chain o {{ type filter hook postrouting priority -400; ip daddr {address} drop; }}"
                 cluster.run(node, "nft", f"table ip partition {{\n{incoming}\n{outgoing}\n}}")
-            wait_until("the old node's death", lambda: state_of_old() == "dead", within_s=WITHIN_S)
+            wait_until(
+                lambda: state_of_old() == "dead", "the old node's death", within_s=WITHIN_S, tolerate=NODE_ERRORS
+            )
 
         def rejoin():
             for node in (new, third):
                 cluster.run(node, "nft", "delete table ip partition")
-            wait_until("the old node's return", lambda: state_of_old() == "alive", within_s=WITHIN_S)
+            wait_until(
+                lambda: state_of_old() == "alive", "the old node's return", within_s=WITHIN_S, tolerate=NODE_ERRORS
+            )
 
         def old_rows():
             return cluster.file(old, ROWS).stat().st_size
 
         def wait_for_old_node_to_write():
             rows = old_rows()
-            wait_until("a write on the old node", lambda: old_rows() > rows, within_s=WITHIN_S)
+            wait_until(lambda: old_rows() > rows, "a write on the old node", within_s=WITHIN_S, tolerate=NODE_ERRORS)
 
         def is_refused():
             return "it is fenced" in cluster.file(old, "/run/lithos/status.json").read_text()
@@ -83,7 +87,7 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
         # A command that is killed after the fence.
         killed = "import manor.cli.data.volumes as v, manor.cli; v.run_load = lambda *_: exit(9); manor.cli.main()"
         operator.run(f"python -c '{killed}' volumes load data saved --node {new} --yes", status=9)
-        wait_until("a refused start", is_refused, within_s=WITHIN_S)
+        wait_until(is_refused, "a refused start", within_s=WITHIN_S, tolerate=NODE_ERRORS)
         rejoin()
         wait_for_old_node_to_write()
 
@@ -92,14 +96,14 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
         rows = old_rows()
         cluster.kill_node(old)
         cluster.start_node(old)
-        wait_until("the override to fail", is_override_refused, within_s=WITHIN_S)
+        wait_until(is_override_refused, "the override to fail", within_s=WITHIN_S, tolerate=NODE_ERRORS)
         rejoin()
         assert old_rows() == rows and not is_alerted()
 
         cluster.run(old, "sh", "-c", f"echo by hand >> {ROWS}")
-        wait_until("the problem", is_alerted, within_s=WITHIN_S)
+        wait_until(is_alerted, "the problem", within_s=WITHIN_S, tolerate=NODE_ERRORS)
         manor("volumes", "remove", "data", "--node", old, "--yes")
-        wait_until("the end of the problem", lambda: not is_alerted(), within_s=WITHIN_S)
+        wait_until(lambda: not is_alerted(), "the end of the problem", within_s=WITHIN_S, tolerate=NODE_ERRORS)
         manor("volumes", "move", "data", old)
         wait_for_old_node_to_write()
         assert cluster.file(old, ROWS).read_text().startswith("saved\n")

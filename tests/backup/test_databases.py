@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.backup.test_cluster import s3_repository, sftp_repository
 from tests.compose.applications.images import write_mariadb
 from tests.compose.deployment import Deployer
 from tests.compose.stand_in_images import files_layer, write_postgres, write_python
 from tests.demo.machines import machines
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [
     pytest.mark.system,
@@ -83,7 +83,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
             upload = "echo $n > /uploads/$n;" if name == "app" else ""
             loop = f'n=0; while {client} "insert into t values ($n)"; do {upload} n=$((n + 1)); sleep 0.05; done'
             shell(name, f"({loop}) </dev/null >/dev/null 2>&1 &")
-        wait_until("writes", lambda: min(counts().values()) > 10, within_s=60)
+        wait_until(lambda: min(counts().values()) > 10, "writes", within_s=60, tolerate=NODE_ERRORS)
         before = counts()
         methods = dict(re.findall(r"shop/(\w+): saved as \w+ \((\w+)\)", manor("backup", "now")))
         assert methods == dict.fromkeys(("postgres", "mariadb", "sqlite"), "paused") | {"uploads": "live"}
@@ -144,7 +144,9 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         manor("deploy")
         query("create table t (n int); insert into t values (1)")
         earlier = len(stored())
-        file = wait_until("a stored dump", lambda: stored()[earlier + 1 :] or None, within_s=180)[0][0]
+        file = wait_until(lambda: stored()[earlier + 1 :] or None, "a stored dump", within_s=180, tolerate=NODE_ERRORS)[
+            0
+        ]
         query("delete from t")
         manor("backup", "restore", "shop", "--snapshot", file)  # without off-site backups
         assert query("select n from t") == "1"
@@ -171,9 +173,9 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
                 (one["hosts"][1] for one in volume["backups"] if one["hosts"][1:] and one["file"] in newer[1:]), None
             )
 
-        copy = wait_until("a copy of a new dump", holder, within_s=240)[0]
+        copy = wait_until(holder, "a copy of a new dump", within_s=240, tolerate=NODE_ERRORS)
         cluster.kill_node(first)
-        wait_until("its death", lambda: "(dead)" in manor("volumes", status=None), within_s=180)
+        wait_until(lambda: "(dead)" in manor("volumes", status=None), "its death", within_s=180, tolerate=NODE_ERRORS)
         manor("backup", "restore", "shop", "--node", third if copy == second else second)
         assert query("select n from t") == "3"  # the stored dump is the newer one
         [off_site] = json.loads(manor("backup", "list", "shop", "--json"))

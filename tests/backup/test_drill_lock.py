@@ -11,7 +11,6 @@ import pytest
 
 from manor.backup import daemon, drill, isolated, restore, take
 from manor.backup.drill_lock import volumes_being_read
-from manor.demo.wait import wait_until
 from manor.provision.remote import THIS_MACHINE, Remote, RemoteFailed
 from manor.vagga.image_store.runtime_config import Healthcheck
 from manor.vagga.steps.image_probes import StartRules, command_probes
@@ -19,6 +18,7 @@ from tests.backup.places import ROOT
 from tests.backup.test_methods import node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 REQUEST = """
@@ -49,7 +49,7 @@ def snapshot(machine, node):  # noqa: F811
 
 def wait_for_its_container(node):  # noqa: F811
     started = node.directory_of(KEY) / "drill/restored/data/started"
-    wait_until("the drill's container", started.exists, within_s=120)
+    wait_until(started.exists, "the drill's container", tolerate=NODE_ERRORS)
 
 
 def start_drill(node):  # noqa: F811
@@ -130,7 +130,7 @@ def test_a_scheduled_drill_does_not_block_the_daemon(node, snapshot):  # noqa: F
     try:
         wait_for_its_container(node)
         restore.stage(node, snapshot, KEY, "transfer")
-        wait_until("the end of the drill", lambda: drills._job.collect() is not None, within_s=120)
+        wait_until(lambda: drills._job.collect() is not None, "the end of the drill", tolerate=NODE_ERRORS)
     finally:
         drills._job.cancel()
 
@@ -147,7 +147,7 @@ def test_a_command_names_the_holder_of_the_lock_that_it_waits_for(node, capsys):
     with ThreadPoolExecutor() as pool:
         with node.locked(KEY, purpose="the restore"):
             command = pool.submit(Remote(THIS_MACHINE).run, script, *words)
-            wait_until("the holder's name", has_named_it, within_s=120)
+            wait_until(has_named_it, "the holder's name", tolerate=NODE_ERRORS)
         with pytest.raises(RemoteFailed, match="has no directory") as raised:
             command.result()
     assert "waiting" not in str(raised.value)

@@ -19,7 +19,6 @@ from manor.backup.pending_swap import is_being_replaced
 from manor.backup.protocol import Request
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
-from manor.demo.wait import wait_until
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master
 from manor.model.backup_status import LATE_AFTER_MS
@@ -28,6 +27,7 @@ from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import RestorePoint
 from tests.backup.places import ROOT, node_at
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 KEY = "shop/data"
@@ -129,7 +129,7 @@ def test_failures_have_a_cause(node, tmp_path):
 def test_the_lock_of_a_killed_backup_is_removed(node, tmp_path):
     environment = {"RESTIC_REPOSITORY": str(tmp_path / "repository"), "RESTIC_PASSWORD": "recovery", "PATH": os.defpath}
     with subprocess.Popen(["restic", "--no-cache", "backup", "--stdin"], stdin=subprocess.PIPE, env=environment) as run:
-        wait_until("its lock", lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), within_s=120)
+        wait_until(lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), "its lock", tolerate=NODE_ERRORS)
         run.kill()
     node.restic().run_unlocking(["prune"])
     assert not os.listdir(tmp_path / "repository/locks")
@@ -303,7 +303,7 @@ def test_a_repository_that_a_lost_node_has_locked_can_be_enabled_and_restored_fr
     environment = {"RESTIC_REPOSITORY": str(tmp_path / "repository"), "RESTIC_PASSWORD": "recovery", "PATH": os.defpath}
     words = ["restic", "--no-cache", "key", "passwd"]  # it waits for its input, with an exclusive lock
     with subprocess.Popen(words, stdin=subprocess.PIPE, env=environment) as run:
-        wait_until("its lock", lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), within_s=120)
+        wait_until(lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), "its lock", tolerate=NODE_ERRORS)
         assert on_node.perform(node, Request(operation="check")).unwritable.cause == "locked"
         restore.stage(node, snapshot, KEY, "transfer")
         run.kill()

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.demo.wait import wait_until
 from tests.backup.test_methods import SERVERS
 from tests.compose.stand_in_images import files_layer, write_postgres
 from tests.demo.machines import machines
 from tests.docs.pages import DOCS, commands, is_shown
 from tests.docs.procedures import Computer, parse_procedures
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1200), pytest.mark.backups]
 
@@ -88,17 +88,17 @@ def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
         assert "`--allow-empty db`" in user.manor("deploy", "--yes", status=1).stderr
         write_project("db", db=old, db17=new)
         follow("Add the new server")
-        wait_until("writes", lambda: len(acknowledged()) > 10, within_s=120)
+        wait_until(lambda: len(acknowledged()) > 10, "writes", tolerate=NODE_ERRORS)
 
         follow("Copy the data")
         rehearsed = len(acknowledged())
-        wait_until("writes after the rehearsal", lambda: len(acknowledged()) > rehearsed, within_s=120)
+        wait_until(lambda: len(acknowledged()) > rehearsed, "writes after the rehearsal", tolerate=NODE_ERRORS)
         follow("Lock the clients out")
         follow("Copy the data")
         before = acknowledged()
         write_project("db17", db17=new)
         follow("Switch")
-        wait_until("new writes", lambda: len(acknowledged()) > len(before), within_s=120)
+        wait_until(lambda: len(acknowledged()) > len(before), "new writes", tolerate=NODE_ERRORS)
         rows = acknowledged()
         assert len(set(rows)) == len(rows)  # the number of a lost row would be used again
         assert set(rows) <= set(query("db17", "select n from t"))

@@ -5,11 +5,11 @@ import subprocess
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.backup.test_cluster import sftp_repository
 from tests.compose.deployment import Deployer
 from tests.compose.stand_in_images import write_python
 from tests.demo.machines import machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [
     pytest.mark.system,
@@ -64,14 +64,29 @@ def test_a_restore_of_two_volumes_outlives_its_client(tmp_path):
         command = [user.program, "backup", "restore", "shop"]
         with subprocess.Popen(command, env=os.environ | user.environ, stdin=subprocess.DEVNULL) as client:
             try:
-                wait_until("the first download", lambda: client.poll() is not None or is_staged(), within_s=300)
+                wait_until(
+                    lambda: client.poll() is not None or is_staged(),
+                    "the first download",
+                    within_s=300,
+                    tolerate=NODE_ERRORS,
+                )
             finally:
                 client.kill()
         assert client.returncode < 0
-        wait_until("both volumes", lambda: shell("cat /a/file /b/file", None) == "saved\nsaved\n", within_s=300)
+        wait_until(
+            lambda: shell("cat /a/file /b/file", None) == "saved\nsaved\n",
+            "both volumes",
+            within_s=300,
+            tolerate=NODE_ERRORS,
+        )
 
         shell("echo moved | tee /a/file /b/file")
-        wait_until("its end", lambda: not cluster.run(first, "ls", "/var/lib/manor-transfer"), within_s=300)
+        wait_until(
+            lambda: not cluster.run(first, "ls", "/var/lib/manor-transfer"),
+            "its end",
+            within_s=300,
+            tolerate=NODE_ERRORS,
+        )
         user.manor(project, "volumes", "move", "shop/a", second)
         assert shell("cat /a/file /b/file") == "moved\nmoved\n"
         assert cluster.file(second, "/var/lib/manor/volumes/shop/b/file").read_text() == "moved\n"

@@ -6,12 +6,12 @@ import shutil
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.model.schedule_parts import Schedule
 from manor.packaging.deb import build_package
 from tests.backup.test_cluster import sftp_repository
 from tests.system import releases
 from tests.system.test_upgrade_compose import deployed_by, upgrade_without_a_restart
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [
     pytest.mark.backups,
@@ -48,7 +48,7 @@ def test_moves_and_restores_work_before_during_and_after_an_upgrade(tmp_path):
 
         shutil.copy(build_package(), cluster.file(new, "/root/manor.deb"))
         cluster.run(new, "dpkg", "--install", "/root/manor.deb", timeout_s=600)
-        wait_until("the reports of both", are_both_ready, within_s=180)
+        wait_until(are_both_ready, "the reports of both", within_s=180, tolerate=NODE_ERRORS)
         for node in (new, old):
             wiki.manor("volumes", "move", "data", node)
             in_db(f"echo {node} > /data/note")

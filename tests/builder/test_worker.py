@@ -20,12 +20,12 @@ from manor.builder.worker import ProjectCopy
 from manor.compose.yaml_output import Tagged
 from manor.delivery import build_protocol as protocol
 from manor.delivery.manifest import parse
-from manor.demo.wait import wait_until
 from manor.deployment.assemble.build_context import BuildContext
 from manor.kernel import namespaces, netlink
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from tests.builder.harness import CONTAINERS, build, in_sandbox, worker
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 
 def test_the_context_is_what_dockerignore_leaves_with_its_secrets_apart(tmp_path):
@@ -106,7 +106,7 @@ def test_a_build_stage_reads_dotenv_and_the_cache_keeps_only_the_steps_before_it
 
 
 def cache_blocks(place):
-    os.close(wait_until("the cache is unmounted", lambda: try_lock(place / "cache.img"), within_s=120)[0])
+    os.close(wait_until(lambda: try_lock(place / "cache.img"), "the cache is unmounted", tolerate=NODE_ERRORS))
     return (place / "cache.img").read_bytes()
 
 

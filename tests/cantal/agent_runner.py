@@ -85,7 +85,7 @@ class Agent:
     def start(self) -> Agent:
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(self._command, stdout=log, stderr=log)
-        wait_until(self.answers, what=f"agent {self.id} answers; its log: {self.log}")
+        wait_until(self.answers, what=f"agent {self.id} answers; its log: {self.log}", tolerate=OSError)
         return self
 
     def answers(self) -> bool:

@@ -121,13 +121,17 @@ def test_both_answer_alike(tmp_path: Path, target: str, prometheus: str) -> None
         f"targets: ['http://{target}/metrics']\ninterval: 2s\ntimeout: 1s\n"
     )
     with running(agent):
-        wait_until(lambda: _answers(prometheus, "rate(sent_total[10s])", time.time()))
-        wait_until(lambda: agent.values("rate(sent_total[10s])"))
+        wait_until(lambda: _answers(prometheus, "rate(sent_total[10s])", time.time()), tolerate=OSError)
+        wait_until(lambda: agent.values("rate(sent_total[10s])"), tolerate=OSError)
         time.sleep(LASTS_S)  # so that there is something to ask about
         for number, query in enumerate(QUERIES):
             # a scrape that came late or not at all, as on a busy machine, spoils one window
             earlier = 3 + number % 5
-            wait_until(lambda: _agree(prometheus, agent.address, query, time.time() - earlier), what=query)  # noqa: B023
+            wait_until(
+                lambda query=query, earlier=earlier: _agree(prometheus, agent.address, query, time.time() - earlier),
+                what=query,
+                tolerate=OSError,
+            )
 
 
 def _agree(prometheus: str, agent: str, query: str, moment: float) -> bool:

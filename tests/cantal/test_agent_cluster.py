@@ -48,9 +48,9 @@ def test_three_agents_know_each_other_after_one_introduction_each(tmp_path: Path
                     _assert_complete(peer)
             return all(agent.sees_alive(agents) for agent in agents)
 
-        wait_until(all_complete_and_alive)
+        wait_until(all_complete_and_alive, tolerate=OSError)
         for agent in agents:
-            others = wait_until(partial(_with_roundtrips, agent))
+            others = wait_until(partial(_with_roundtrips, agent), tolerate=OSError)
             assert set(others) == {other.id for other in agents if other is not agent}
             for other in agents:
                 if other is not agent:
@@ -121,9 +121,9 @@ def test_other_names_and_other_keys_are_other_clusters(tmp_path: Path, tapped_lo
     began = time.monotonic()
     with running(first, friend, other_name, other_key) as agents:
         introduce(agents)
-        wait_until(lambda: first.sees_alive([friend]) and friend.sees_alive([first]))
-        wait_until(lambda: _refused(first, "foreign_cluster") > 0)
-        wait_until(lambda: _refused(first, "bad_seal") > 0)
+        wait_until(lambda: first.sees_alive([friend]) and friend.sees_alive([first]), tolerate=OSError)
+        wait_until(lambda: _refused(first, "foreign_cluster") > 0, tolerate=OSError)
+        wait_until(lambda: _refused(first, "bad_seal") > 0, tolerate=OSError)
         assert set(first.peers()) == {friend.id}
         assert set(friend.peers()) == {first.id}
         assert other_name.peers() == {} == other_key.peers()
@@ -144,11 +144,11 @@ def test_a_killed_agent_is_dead_for_the_others(tmp_path: Path) -> None:
     first, second, third = agents
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
         third.kill()
-        wait_until(lambda: first.state_of(third) == "dead" and second.state_of(third) == "dead")
+        wait_until(lambda: first.state_of(third) == "dead" and second.state_of(third) == "dead", tolerate=OSError)
         assert first.peers()[third.id]["available"] is False
-        wait_until(lambda: first.get("/v1/status")["peers"] == {**NOBODY, "alive": 1, "dead": 1})
+        wait_until(lambda: first.get("/v1/status")["peers"] == {**NOBODY, "alive": 1, "dead": 1}, tolerate=OSError)
 
 
 @pytest.mark.slow
@@ -159,7 +159,7 @@ def test_a_quick_restart_goes_unnoticed(tmp_path: Path) -> None:
     (tmp_path / "config" / "agent.yaml").write_text("gossip: {suspicion-min: 2 min}\n")
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
         before = first.peers()[second.id]["known_since"]
         second.kill()
         second.start()
@@ -169,7 +169,7 @@ def test_a_quick_restart_goes_unnoticed(tmp_path: Path) -> None:
             assert {first.state_of(second), third.state_of(second)} <= {"alive", "suspect"}
             return all(agent.sees_alive(agents) for agent in agents)
 
-        wait_until(all_alive)
+        wait_until(all_alive, tolerate=OSError)
         assert first.peers()[second.id]["known_since"] == pytest.approx(before, abs=1000)
 
 
@@ -178,23 +178,23 @@ def test_a_cluster_that_was_stopped_finds_itself_by_what_it_stored(tmp_path: Pat
     agents = _agents(tmp_path, 4, storage=True)
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
         for agent in agents:
             assert agent.stop() == 0
         order = [agents[2], agents[0], agents[3], agents[1]]
         for agent in order:
             agent.start()
             time.sleep(1)  # part of the story: they start over some time
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
 
 
 def test_kill_nine_loses_no_old_peer_list(tmp_path: Path) -> None:
     agents = _agents(tmp_path, 2, storage=True)
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
         peers = tmp_path / "storage-1" / "peers.json"
-        wait_until(lambda: peers.exists() and agents[1].id in peers.read_text())
+        wait_until(lambda: peers.exists() and agents[1].id in peers.read_text(), tolerate=OSError)
         agents[0].kill()
         assert json.loads(peers.read_text())["members"][0]["addresses"] == [agents[1].address]
 
@@ -231,8 +231,8 @@ def test_two_agents_with_one_machine_id_both_say_so(tmp_path: Path) -> None:
     two = Agent(tmp_path / "b", 7, "--cluster-name", "c")
     with running(one, two):
         one.post("/v1/join", {"address": two.address})
-        wait_until(lambda: one.get("/v1/status")["duplicate_machine_id"] == two.address)
-        wait_until(lambda: two.get("/v1/status")["duplicate_machine_id"] == one.address)
+        wait_until(lambda: one.get("/v1/status")["duplicate_machine_id"] == two.address, tolerate=OSError)
+        wait_until(lambda: two.get("/v1/status")["duplicate_machine_id"] == one.address, tolerate=OSError)
         for agent in (one, two):
             assert agent.peers() == {}
             assert "gossip.duplicate_machine_id" in agent.log.read_text()
@@ -244,28 +244,28 @@ def test_leaving_and_being_forgotten(tmp_path: Path) -> None:
     first, second, third = agents
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
 
         with pytest.raises(urllib.error.HTTPError, match="409"):
             first.delete(f"/v1/peers/{third.id}")
 
         assert third.delete(f"/v1/peers/{third.id}") == {"ok": True}
-        wait_until(lambda: first.state_of(third) == "left" and second.state_of(third) == "left")
+        wait_until(lambda: first.state_of(third) == "left" and second.state_of(third) == "left", tolerate=OSError)
         assert first.delete(f"/v1/peers/{third.id}") == {"ok": True}
-        wait_until(lambda: third.id not in first.peers() and third.id not in second.peers())
+        wait_until(lambda: third.id not in first.peers() and third.id not in second.peers(), tolerate=OSError)
         assert len(first.peers()) == 1
 
         third.kill()
         third.start()
         third.post("/v1/join", {"address": first.address})
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
 
 
 def test_join_at_start_needs_no_call(tmp_path: Path) -> None:
     first = Agent(tmp_path, 1, "--cluster-name", "c")
     second = Agent(tmp_path, 2, "--cluster-name", "c", "--join", first.address)
     with running(first, second):
-        wait_until(lambda: first.sees_alive([second]) and second.sees_alive([first]))
+        wait_until(lambda: first.sees_alive([second]) and second.sees_alive([first]), tolerate=OSError)
 
 
 def test_a_hangup_reads_the_key_anew(tmp_path: Path) -> None:
@@ -275,12 +275,13 @@ def test_a_hangup_reads_the_key_anew(tmp_path: Path) -> None:
     agents = _agents(tmp_path, 2, "--cluster-key-file", str(key))
     with running(*agents):
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
         key.write_text("22" * 32 + "\n" + "11" * 32)
         agents[0].signal(signal.SIGHUP)
-        wait_until(lambda: _refused(agents[1], "bad_seal") > 0)
+        wait_until(lambda: _refused(agents[1], "bad_seal") > 0, tolerate=OSError)
         agents[1].signal(signal.SIGHUP)
         before = agents[0].peers()[agents[1].id]["last_heard"]
         wait_until(
-            lambda: agents[0].peers()[agents[1].id]["last_heard"] > before + 1000 and agents[0].sees_alive(agents)
+            lambda: agents[0].peers()[agents[1].id]["last_heard"] > before + 1000 and agents[0].sees_alive(agents),
+            tolerate=OSError,
         )

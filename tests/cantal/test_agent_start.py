@@ -146,7 +146,7 @@ def test_a_cluster_answers_queries_without_loading_aiohttp(tmp_path: Path) -> No
     first = Agent(tmp_path, 1, "--cluster-name", "c")
     second = Agent(tmp_path, 2, "--cluster-name", "c", "--join", first.address)
     with running(first, second):
-        wait_until(lambda: len(first.get("/api/v1/query?query=up")["data"]["result"]) == 2)
+        wait_until(lambda: len(first.get("/api/v1/query?query=up")["data"]["result"]) == 2, tolerate=OSError)
         first.get("/api/v1/alerts")
         for agent in (first, second):
             libraries = Path(f"/proc/{agent.process.pid}/maps").read_text()

@@ -73,7 +73,7 @@ def test_tokens_roles_origins_and_hosts(tmp_path: Path, namespace: str) -> None:
         agent.host = "10.99.0.1"
         assert _status(agent, "/v1/join", host, Authorization=f"Bearer {operator}") == 200
         agent.host = "127.0.0.1"
-        wait_until(lambda: agent.sees_alive([other]))
+        wait_until(lambda: agent.sees_alive([other]), tolerate=OSError)
 
 
 def test_a_bad_key_file_keeps_no_new_token_out(tmp_path: Path, namespace: str) -> None:
@@ -92,7 +92,7 @@ def test_a_bad_key_file_keeps_no_new_token_out(tmp_path: Path, namespace: str) -
         key.write_text("no key")
         tokens.write_text(entry)
         agent.signal(signal.SIGHUP)
-        wait_until(lambda: _status(agent, "/v1/status", Authorization=f"Bearer {token}") == 200)
+        wait_until(lambda: _status(agent, "/v1/status", Authorization=f"Bearer {token}") == 200, tolerate=OSError)
         agent.host = "127.0.0.1"
         assert agent.get("/v1/status")["sealed"] is True
         assert str(key) in agent.log.read_text()
@@ -130,6 +130,6 @@ def test_a_request_is_good_once_also_after_a_hangup(tmp_path: Path, namespace: s
         assert [_status(agent, "/v1/status", Authorization=signed) for _ in range(2)] == [200, 401]
         (tmp_path / "config/agent.yaml").write_text("scan: {processes: 5}\nquery: {timeout: 5s}\n")
         agent.signal(signal.SIGHUP)
-        wait_until(lambda: "agent.reloaded" in agent.log.read_text())
+        wait_until(lambda: "agent.reloaded" in agent.log.read_text(), tolerate=OSError)
         assert "agent.restart_needed for=scan:" in agent.log.read_text()
         assert _status(agent, "/v1/status", Authorization=signed) == 401

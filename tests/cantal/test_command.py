@@ -29,8 +29,8 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
     flags = ("--cluster-name", "c", "--interval", "2000")  # each command asks once: no node may seem late
     with running(*(Agent(directory, number, WITH_CONTAINERS, *flags) for number in (1, 2, 3))) as agents:
         introduce(agents)
-        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
-        wait_until(lambda: len(agents[0].values("rate(process_cpu_seconds_total[10s])")) >= 3)
+        wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
+        wait_until(lambda: len(agents[0].values("rate(process_cpu_seconds_total[10s])")) >= 3, tolerate=OSError)
         yield agents
 
 
@@ -51,7 +51,7 @@ def _run(agent: Agent | str, *arguments: str, status: int = 0) -> tuple[str, str
         assert done.returncode == status, done.stdout + done.stderr
         return (done.stdout, done.stderr) if status or not done.stderr else None
 
-    found: tuple[str, str] = wait_until(outcome, what=f"{arguments} without a warning")
+    found: tuple[str, str] = wait_until(outcome, what=f"{arguments} without a warning", tolerate=OSError)
     return found
 
 
@@ -91,7 +91,7 @@ def test_the_table_of_top(agents: list[Agent], what: tuple[str, ...]) -> None:
         lines = _run(agents[0], "top", "--once", *what)[0].splitlines()
         return lines if "--processes" not in what or {line.split()[0] for line in lines[1:]} == expected else None
 
-    head, *rows = wait_until(table)
+    head, *rows = wait_until(table, tolerate=OSError)
     assert head.startswith("NODE")
     assert "--processes" not in what or head.split() == ["NODE", "NAME", "CPU", "%", "MEMORY"]
     if "--processes" in what:
@@ -121,7 +121,9 @@ def test_peers_and_join(agents: list[Agent]) -> None:
         head, *rows = _run(agents[0], "peers")[0].splitlines()
         return [head.split()[:1], *(row.split()[:3] for row in rows)]
 
-    wait_until(lambda: table() == expected)  # on a busy machine somebody may be suspected for a moment
+    wait_until(
+        lambda: table() == expected, tolerate=OSError
+    )  # on a busy machine somebody may be suspected for a moment
     assert len(json.loads(_run(agents[0], "peers", "--json")[0])["peers"]) == 2
 
     patiently = ("join", "--wait", "30s", agents[1].address)

@@ -28,7 +28,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     interval = "--interval=2000"  # a late tick then goes unnoticed for 10 s
     one = Agent(tmp_path_factory.mktemp("agent"), 1, interval, WITH_CONTAINERS)
     with running(one):
-        wait_until(lambda: one.get("/v1/status")["ticks"] > 3)
+        wait_until(lambda: one.get("/v1/status")["ticks"] > 3, tolerate=OSError)
         yield one
 
 
@@ -166,7 +166,9 @@ def test_status_and_discovery_endpoints(agent):
     (found,) = agent.prometheus("targets/metadata", metric="node_forks_total", match_target='{job="node"}')
     assert (found["type"], found["target"]) == ("counter", {"job": "node", "instance": "node-1"})
     assert agent.prometheus("targets/metadata", match_target='{job="other"}') == []
-    assert wait_until(lambda: agent.raw("/federate?match[]=up")).endswith(b'up{instance="node-1",job="node"} 1\n')
-    assert wait_until(lambda: agent.raw("/-/ready")) == b"cantal is Ready.\n"
+    assert wait_until(lambda: agent.raw("/federate?match[]=up"), tolerate=OSError).endswith(
+        b'up{instance="node-1",job="node"} 1\n'
+    )
+    assert wait_until(lambda: agent.raw("/-/ready"), tolerate=OSError) == b"cantal is Ready.\n"
     with pytest.raises(urllib.error.HTTPError, match="404"):
         agent.raw("/-/nothing")

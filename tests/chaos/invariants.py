@@ -6,13 +6,13 @@ import time
 from collections import Counter
 
 from manor.demo.load_generator import BALANCER_PORT
-from manor.demo.wait import wait_until
 from manor.http.client import Client
 from tests.chaos.faults import CORRECTION_HEARD_S
 from tests.chaos.observer import SAMPLE_EVERY_S
 from tests.chaos.operators import COMMAND_WITHIN_S
 from tests.chaos.testbed import INSTANCES
 from tests.chaos.traffic import WITHIN_S
+from tests.waiting import NODE_ERRORS, wait_until
 
 DATA = ("/var/lib/guestbook/database/data", "/var/lib/manor/volumes/counter/visits")
 TICK_PERIOD_S = 10
@@ -103,7 +103,9 @@ def availability(run, episode):
 def durability(run, episode):
     acknowledged = set(run.traffic.acknowledged)
     site = Client(f"{run.bed.nodes['node1'].address}:{BALANCER_PORT}")
-    (stored,), _ = wait_until("reading the rows", lambda: [site.get("/rows")], within_s=30)  # there may be none
+    (stored,) = wait_until(
+        lambda: [site.get("/rows")], "reading the rows", within_s=30, tolerate=NODE_ERRORS
+    )  # there may be none
     run.totals["acknowledged rows"] = len(acknowledged)
     if lost := acknowledged - set(stored):
         run.traffic.acknowledged -= lost

@@ -7,8 +7,8 @@ import subprocess
 import threading
 from pathlib import Path
 
-from manor.demo.wait import wait_until
 from tests.chaos.nodes import NotApplicable
+from tests.waiting import NODE_ERRORS, wait_until
 
 DELAYED = 1  # the mark of a packet that has passed wirefilter
 
@@ -65,7 +65,10 @@ class Network:
             group = stack.enter_context(subprocess.Popen([*_enter(boot), *wire], process_group=0, **quiet))
             stack.callback(os.killpg, group.pid, signal.SIGKILL)
             wait_until(
-                "TAP devices", lambda: node.pid != boot or node.run("ip", "link").count("slow") == 2, within_s=30
+                lambda: node.pid != boot or node.run("ip", "link").count("slow") == 2,
+                "TAP devices",
+                within_s=30,
+                tolerate=NODE_ERRORS,
             )
             node.run("ip", "-batch", "-", input="link set slow0 up\nlink set slow1 up\n")
             chains = {

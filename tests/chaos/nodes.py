@@ -9,9 +9,9 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
-from manor.demo.wait import wait_until
 from manor.kernel import cgroups, mounts, namespaces
 from manor.kernel.files import remove_tree
+from tests.waiting import NODE_ERRORS, wait_until
 from tests.wrong_clock import build_library
 
 LEDGER = "/var/lib/ledger"  # one directory of the host in all nodes, so that it survives their faults
@@ -97,7 +97,7 @@ class Node:
             cgroups.thaw(self.spec.cgroup, at=at)
         self.cluster.kill_node(self.name)
         attached = ["losetup", "--associated", self._image]
-        wait_until(f"{self._image} is released", lambda: not subprocess.check_output(attached), within_s=120)
+        wait_until(lambda: not subprocess.check_output(attached), f"{self._image} is released", tolerate=NODE_ERRORS)
 
     def break_disk(self):
         """Make the kernel treat the disk as after an I/O error: read-only until the next boot."""

@@ -4,12 +4,12 @@ import contextlib
 import select
 import socket
 
-from manor.demo.wait import wait_until
 from manor.kernel import namespaces
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
 from manor.model.cluster_actions import LockVolume, UnlockVolume
+from tests.waiting import NODE_ERRORS, wait_until
 
 LOCK = {"volume": "counter/visits", "id": "chaos"}
 STORE_PORT = 9000
@@ -32,13 +32,13 @@ def paused_store(bed):
         return True
 
     # The store serves before the leader ends its pause. A lock in between continues that pause, with `has_stopped` set.
-    wait_until("an earlier pause has ended", lambda: not any(pauses()), within_s=60)
+    wait_until(lambda: not any(pauses()), "an earlier pause has ended", within_s=60, tolerate=NODE_ERRORS)
     bed.book.apply(LockVolume(**LOCK, reason="a test", replaces_data=""))
     try:
-        wait_until("the store is paused", has_stopped, within_s=60)
+        wait_until(has_stopped, "the store is paused", within_s=60, tolerate=NODE_ERRORS)
         yield
     finally:
-        wait_until("the volume is unlocked", unlock, within_s=120)
+        wait_until(unlock, "the volume is unlocked", tolerate=NODE_ERRORS)
 
 
 def send_waiting_request(node):

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from manor.config.errors import ManorError
-from manor.demo.wait import wait_until
 from tests.chaos import invariants, leaks
 from tests.chaos.nodes import DAEMONS, NotApplicable
 from tests.chaos.observer import Observer
@@ -17,6 +16,7 @@ from tests.chaos.operators import Operators
 from tests.chaos.plan import KINDS
 from tests.chaos.timeline import clock
 from tests.chaos.traffic import Traffic
+from tests.waiting import NODE_ERRORS, wait_until
 
 RECOVER_WITHIN_S = 60
 ATTEMPTS = 2
@@ -61,7 +61,7 @@ def start_run(bed):
     run, stopped = Run(bed), threading.Event()
     tasks = [*run.observer.tasks(), (run.traffic.run,)]
     assert not (found := run.wait_for_none(invariants.divergence, time.time() + 180)), found
-    run.baseline, _ = wait_until("the baseline", lambda: leaks.baseline(bed), within_s=60)
+    run.baseline = wait_until(lambda: leaks.baseline(bed), "the baseline", within_s=60, tolerate=NODE_ERRORS)
     with ThreadPoolExecutor(len(tasks)) as pool:
         run.background = [pool.submit(*task, stopped) for task in tasks]
         try:
@@ -151,7 +151,7 @@ class Run:
         for name in sorted(unfinished, key=lambda name: (not name.startswith("repair"), name != "setup")):
             try:
                 with self.condition("upgrade") if name == "setup" else contextlib.nullcontext():
-                    wait_until(f"repeating `{name}`", unfinished[name], within_s=RECOVER_WITHIN_S)
+                    wait_until(unfinished[name], f"repeating `{name}`", within_s=RECOVER_WITHIN_S, tolerate=NODE_ERRORS)
             except ManorError as error:
                 yield Violation(time.time(), 5, str(error))
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from manor.demo.compose_example import PORT as COUNTER_PORT
-from manor.demo.wait import wait_until
 from manor.http.client import Client
 from manor.model.release import MAX_WAIT_S
 from tests.chaos import faults, invariants, operators, pauses, plan
 from tests.chaos.plan import Episode, Fault
 from tests.chaos.run import describe, start_run
 from tests.chaos.testbed import open_testbed
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [
     pytest.mark.system,
@@ -65,7 +65,7 @@ def test_a_job_outlives_its_verwalter_and_keeps_its_result(run):
 
     (run.bed.ledger / "long").touch()
     requested = time.time()
-    node, _ = wait_until("a long job", long_job, within_s=240)
+    node = wait_until(long_job, "a long job", within_s=240, tolerate=NODE_ERRORS)
     (run.bed.ledger / "long").unlink()
     began = time.time()
     assert_survives(run, Episode(1, [Fault("kill_daemon", node, target="verwalter")]))
@@ -73,14 +73,19 @@ def test_a_job_outlives_its_verwalter_and_keeps_its_result(run):
     def result():
         return re.search(f"tick on {node} (done|failed)", run.bed.timeline.excerpt(began, time.time()))
 
-    assert wait_until("its result", result, within_s=120)[0][1] == "done"
+    assert wait_until(result, "its result", tolerate=NODE_ERRORS)[1] == "done"
 
 
 def test_setup_finishes_an_upgrade_that_a_power_loss_interrupted(run):
     node = run.bed.nodes["node1"]
     with ThreadPoolExecutor() as pool:
         upgrade = pool.submit(operators.upgrade, run, node, Fault("upgrade", node.name))
-        wait_until("dpkg unpacks", lambda: "half-installed" in node.run("dpkg", "--status", "manor"), within_s=300)
+        wait_until(
+            lambda: "half-installed" in node.run("dpkg", "--status", "manor"),
+            "dpkg unpacks",
+            within_s=300,
+            tolerate=NODE_ERRORS,
+        )
         faults.power_loss(run, node, Fault("power_loss", node.name))
         upgrade.result()
     assert "setup" in run.operators.unfinished
@@ -104,7 +109,7 @@ def test_a_booting_node_serves_while_its_cantal_is_still_starting(run):
     node = run.bed.nodes["node3"]
     with starting_after(node, "cantal", "until [ -e /run/go ]; do sleep 0.2; done"):
         faults.power_loss(run, node, Fault("power_loss", node.name))
-        wait_until("the cluster recovers", lambda: not list(invariants.divergence(run)), within_s=120)
+        wait_until(lambda: not list(invariants.divergence(run)), "the cluster recovers", tolerate=NODE_ERRORS)
         assert "ActiveState=activating" in node.run("systemctl", "show", "cantal")
 
 
@@ -131,7 +136,7 @@ def test_a_dead_node_whose_cantal_returns_first_keeps_its_database_and_balancer(
         ("start verwalter", "alive"),
     ]:
         node.run("systemctl", *command.split())
-        wait_until(f"node1 is {wanted}", lambda wanted=wanted: state() == wanted, within_s=120)
+        wait_until(lambda wanted=wanted: state() == wanted, f"node1 is {wanted}", tolerate=NODE_ERRORS)
     assert not run.wait_for_none(invariants.divergence, time.time() + 120)
     assert {one for one in run.observer.sample().instances if one.service in services} == before
 
@@ -148,25 +153,31 @@ def test_the_leader_follows_the_instances_of_a_node_that_only_a_follower_reaches
         instances = (known()["report"] or {}).get("instances") or {}
         return [one["restarts"] for name, one in instances.items() if "counter/web" in name and one["state"] == "ready"]
 
-    before, _ = wait_until("a report", restarts_of_ready, within_s=60)
+    before = wait_until(restarts_of_ready, "a report", within_s=60, tolerate=NODE_ERRORS)
     with run.condition("network"), run.bed.network.losing([(leader, hidden), (hidden, leader)], 100):
         faults.kill_container(run, run.bed.nodes[hidden], Fault("kill_container", hidden, target="counter/web"))
-        wait_until("the leader sees the restart", lambda: sum(restarts_of_ready()) > sum(before), within_s=60)
+        wait_until(
+            lambda: sum(restarts_of_ready()) > sum(before),
+            "the leader sees the restart",
+            within_s=60,
+            tolerate=NODE_ERRORS,
+        )
         assert known()["state"] != "alive" or book.leader([leader]) != leader
 
 
 @pytest.mark.parametrize("hears_leader", [False, True])
 def test_a_node_that_only_a_follower_reaches_gets_new_schedules(run, hears_leader):
     book = run.bed.book
-    leader, _ = wait_until("a leader", book.leader, within_s=60)
+    leader = wait_until(book.leader, "a leader", within_s=60, tolerate=NODE_ERRORS)
     hidden = min(set(run.bed.nodes) - {leader})
     link = (hidden, leader) if hears_leader else (leader, hidden)
     with run.condition("network"), run.bed.network.losing([link], 100):
         later_ms = (time.time() + 1) * 1000  # the cron job changes the schedule every few seconds
         wait_until(
-            "a new schedule arrives",
             lambda: book.verwalter(hidden).get("/v1/schedule")["timestamp"] > later_ms,
+            "a new schedule arrives",
             within_s=60,
+            tolerate=NODE_ERRORS,
         )
 
 
@@ -178,7 +189,7 @@ def test_a_pause_delays_requests_on_every_node(run):
 
 @pytest.mark.parametrize("lost", ["the leader", "the store's node"])
 def test_no_connection_waits_beyond_the_limit_after_a_power_loss_in_a_pause(run, lost):
-    leader, _ = wait_until("a leader", run.bed.book.leader, within_s=60)
+    leader = wait_until(run.bed.book.leader, "a leader", within_s=60, tolerate=NODE_ERRORS)
     (store,) = run.observer.sample().hosts("counter/store")
     victim = run.bed.nodes[leader if lost == "the leader" else store]
     with pauses.paused_store(run.bed), ThreadPoolExecutor() as pool:
@@ -227,7 +238,12 @@ def firewall_blocks_a_service(run, node):
     rule = "type filter hook output priority -200; ip daddr 10.213.0.0/16 drop;"
     node.run("nft", f"table ip planted {{ chain out {{ {rule} }}; }}")
     since = time.time()
-    wait_until("a failure", lambda: any(not one.ok and one.at > since for one in run.traffic.requests), within_s=60)
+    wait_until(
+        lambda: any(not one.ok and one.at > since for one in run.traffic.requests),
+        "a failure",
+        within_s=60,
+        tolerate=NODE_ERRORS,
+    )
     node.run("nft", "delete table ip planted")
     yield HARMLESS
 
@@ -252,7 +268,12 @@ def lithos_loses_its_log(run, node):
     node.run("mount", "--bind", "/dev/null", "/var/log/lithos/master.log")
     node.run("systemctl", "restart", "lithos")
     since = time.time()
-    wait_until("a sample from before the fault", lambda: run.observer.between(since, time.time()) or None, within_s=60)
+    wait_until(
+        lambda: run.observer.between(since, time.time()) or None,
+        "a sample from before the fault",
+        within_s=60,
+        tolerate=NODE_ERRORS,
+    )
     yield Fault("kill_container", node.name, seconds=8, target="balancer/nginx")
     node.run("umount", "--lazy", "/var/log/lithos/master.log")
     node.run("systemctl", "restart", "lithos")

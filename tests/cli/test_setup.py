@@ -14,9 +14,9 @@ import pytest
 
 from manor.demo.cluster import Cluster, CommandFailed
 from manor.demo.example_site import build_package
-from manor.demo.wait import wait_until
 from manor.http.ssh import session_command
 from tests.demo.machines import machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -125,7 +125,9 @@ def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path
     (tmp_path / "image").mkdir()
     (tmp_path / "image/file").write_text("content")
     wait_until(
-        "its report", lambda: '"sandboxes"' in cluster.run("node2", "verwalter-ctl", "--json", "nodes"), within_s=120
+        lambda: '"sandboxes"' in cluster.run("node2", "verwalter-ctl", "--json", "nodes"),
+        "its report",
+        tolerate=NODE_ERRORS,
     )
     done = manor("push", str(tmp_path / "image"), "--sandbox", "site", "--name", "app.1")
     assert done.returncode == 0, done.stderr
@@ -152,7 +154,7 @@ def test_install_push_upgrade_and_purge(cluster: Cluster, manor: Manor, tmp_path
     master = cluster.run("node2", "systemctl", "show", "--property=MainPID", "lithos")
     cluster.run("node2", "dpkg", "--install", "/var/tmp/manor.deb")
     assert cluster.run("node2", "systemctl", "show", "--property=MainPID", "lithos") == master
-    wait_until("its daemons are back", lambda: states(cluster, "node2") == ["active"] * 3, within_s=120)
+    wait_until(lambda: states(cluster, "node2") == ["active"] * 3, "its daemons are back", tolerate=NODE_ERRORS)
     cluster.run("node2", "apt-get", "purge", "--yes", "manor")
     names = " -o ".join(f"-name '*{word}*'" for word in ("manor", *UNITS))
     places = " ".join(f"-not -path '{path}*'" for path in ("/proc", "/sys", "/var/tmp", "/var/lib/lithos", "/var/log"))

@@ -6,9 +6,9 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from manor.demo.wait import wait_until
 from manor.http.client import Client, ClientError
 from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 RATE = 20
 PAGE = """#!/bin/sh
@@ -51,9 +51,9 @@ def fail_half_of_the_requests(user, project):
         def is_good(count):
             return [body for _, body in responses[-count:]] == [b"bad: no"] * count
 
-        wait_until("the good release", lambda: is_good(8 * RATE), within_s=180)
+        wait_until(lambda: is_good(8 * RATE), "the good release", within_s=180, tolerate=NODE_ERRORS)
         error = user.manor(project, "deploy", "--wait-for-verdict", status=1)
-        wait_until("the good release again", lambda: is_good(3 * RATE), within_s=180)
+        wait_until(lambda: is_good(3 * RATE), "the good release again", within_s=180, tolerate=NODE_ERRORS)
     times = [at for at, body in responses if body == b"bad: yes"]
     return error, max(times) - min(times)
 

@@ -14,11 +14,11 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from manor.demo.wait import wait_until
 from tests.compose.stand_in_images import write_postgres, write_python
 from tests.demo.machines import machines
 from tests.ports import free_port
 from tests.verwalter.certificates.pebble import self_signed
+from tests.waiting import NODE_ERRORS, wait_until
 
 DOMAIN = "shop.example.com"
 ACME_PORT, ACME_MANAGEMENT_PORT = 14000, 15000
@@ -70,7 +70,12 @@ def _pebble(cluster, directory):
         ):
             stack.callback(stack.enter_context(subprocess.Popen([*enter, *command], stdout=subprocess.DEVNULL)).kill)
         trust, address = ssl.create_default_context(cadata=certificate), (cluster.address(host), ACME_MANAGEMENT_PORT)
-        yield wait_until("pebble", lambda: _https_get(trust, address, "ca.test", "/roots/0"), within_s=TIMEOUT_S)[0]
+        yield wait_until(
+            lambda: _https_get(trust, address, "ca.test", "/roots/0"),
+            "pebble",
+            within_s=TIMEOUT_S,
+            tolerate=NODE_ERRORS,
+        )
 
 
 def _https_get(trust, address, host, path):
@@ -128,7 +133,7 @@ class Deployer:
             found = list(map(self.page, self.cluster.names))
             return all(page["version"] == number for page in found) and found
 
-        return wait_until(f"version {number} on every node", pages, within_s=180)[0]
+        return wait_until(pages, f"version {number} on every node", within_s=180, tolerate=NODE_ERRORS)
 
     @contextlib.contextmanager
     def load(self):

@@ -8,8 +8,8 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from manor.demo.wait import wait_until
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 COMPOSE = """
 name: forum
@@ -68,7 +68,7 @@ def install_forum(user, project, curl):
     manor("deploy", "--no-follow")
     for node in user.cluster.names:
         for url in ("http://any:8002", "http://forum.example.com"):
-            page, _ = wait_until(f"{url} on {node}", partial(curl, user, node, url), within_s=180)
+            page = wait_until(partial(curl, user, node, url), f"{url} on {node}", within_s=180, tolerate=NODE_ERRORS)
             assert page == "seeded\nkey\ncopied\n"
     assert services()["app"]["ready"] == 0
     assert manor("exec", "db", "busybox", "cat", "/rows/log", "/dev/shm/hook") == "started\nas 999\n"
@@ -87,10 +87,17 @@ def install_forum(user, project, curl):
     assert _interrupt_run(user, project, signal.SIGINT) == (130, b"bye\n")
     assert "7002" not in sleepers()
     _interrupt_run(user, project, signal.SIGKILL)
-    wait_until("the end of the abandoned container", lambda: "7002" not in sleepers(), within_s=90)
+    wait_until(
+        lambda: "7002" not in sleepers(), "the end of the abandoned container", within_s=90, tolerate=NODE_ERRORS
+    )
     stopped = manor("run", "-d", "db", "busybox", "sleep", "7003").strip()
     manor("run", "-d", "db", "busybox", "sleep", "7004")
-    wait_until("the listing", lambda: stopped in manor("ps") and services()["report"].get("runs"), within_s=90)
+    wait_until(
+        lambda: stopped in manor("ps") and services()["report"].get("runs"),
+        "the listing",
+        within_s=90,
+        tolerate=NODE_ERRORS,
+    )
     other = min(set(user.cluster.names) - {services()["db"]["instances"][0]["node"]})
     assert "`manor stop -p forum db-run-" in manor("volumes", "move", "rows", other, status=1)
     assert manor("stop", stopped) == f"forum/{stopped}: stopped\n"

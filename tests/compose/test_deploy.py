@@ -8,13 +8,13 @@ from functools import partial
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
 from tests.compose.safe_rollbacks import check_an_unhealthy_release_is_rolled_back_unless_it_migrated, deploy_gallery
 from tests.demo.snapshot import installed_tree
 from tests.docs.previews import follow_preview_guide
 from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1500)]
 
@@ -120,7 +120,9 @@ def upgrade_nginx(cluster, node):
     replace = 'cp "$0" "$0.new"; mv "$0.new" "$0"; dpkg-trigger --by-package nginx --no-await "$0"'
     cluster.run(node, "sh", "-ec", f"{replace}; dpkg --triggers-only -a", "/usr/sbin/nginx")
     running = ("sh", "-c", "readlink /proc/$(cat /run/manor-ingress/nginx.pid)/exe")
-    wait_until("the new nginx", lambda: cluster.run(node, *running) == "/usr/sbin/nginx\n", within_s=90)
+    wait_until(
+        lambda: cluster.run(node, *running) == "/usr/sbin/nginx\n", "the new nginx", within_s=90, tolerate=NODE_ERRORS
+    )
 
 
 @pytest.fixture(scope="module")
@@ -160,7 +162,12 @@ def test_django_is_served_over_https_and_updated_without_a_failed_request(user, 
     assert "Starting gunicorn" in manor("logs", "web")
     assert curl(user, "node2", f"https://{DOMAIN}/health", "--write-out", "%{http_version}") == "2"
     query = ("cantal", "query", f'manor_ingress_requests_total{{version="{release}"}}')
-    wait_until("metrics", lambda: user.page("node2") and "node2" in user.cluster.run("node2", *query), within_s=90)
+    wait_until(
+        lambda: user.page("node2") and "node2" in user.cluster.run("node2", *query),
+        "metrics",
+        within_s=90,
+        tolerate=NODE_ERRORS,
+    )
     check_routes_and_maintenance(user, project)
 
 
@@ -171,7 +178,12 @@ def check_routes_and_maintenance(user, project):
         summary = ("--no-fail", "-o/dev/null", "-w%{http_code} %header{strict-transport-security}", *options)
         for node in user.cluster.names:
             request = partial(curl, user, node, f"https://{DOMAIN}{path}", *summary)
-            wait_until(f"{expected} for {path} on {node}", lambda get=request: get() == expected, within_s=90)
+            wait_until(
+                lambda get=request: get() == expected,
+                f"{expected} for {path} on {node}",
+                within_s=90,
+                tolerate=NODE_ERRORS,
+            )
 
     (project / "routes.yaml").write_text(ROUTES)
     manor("deploy", "-f", "compose.yaml", "-f", "routes.yaml")
@@ -194,7 +206,12 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
         return user.manor(project, *words, **options)
 
     def serves(url, text):
-        wait_until(url, lambda: manor("run", "wiki", "fetch", f"http://{url}", status=None) == text, within_s=90)
+        wait_until(
+            lambda: manor("run", "wiki", "fetch", f"http://{url}", status=None) == text,
+            url,
+            within_s=90,
+            tolerate=NODE_ERRORS,
+        )
 
     assert "3 of 3 ready" in manor("deploy", "--profile", "extra")
     serves("web/", "first")
@@ -238,7 +255,12 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     retried = "for i in $(busybox seq 90); do busybox wget -qO- http://db:5432/starts && break; busybox sleep 1; done"
     assert manor("run", "wiki/web", "busybox", "sh", "-c", retried).endswith(PASSWORD * 2)  # its route may come later
     assert "wiki/data is deleted" in manor("down", "-p", "wiki", "-v", "--yes")
-    wait_until("its removal", lambda: "wiki" not in manor("volumes") + manor("status", status=None), within_s=90)
+    wait_until(
+        lambda: "wiki" not in manor("volumes") + manor("status", status=None),
+        "its removal",
+        within_s=90,
+        tolerate=NODE_ERRORS,
+    )
 
 
 def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
@@ -251,7 +273,7 @@ def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
         return good["result"] == "current" and bad
 
     for project in (flaky, crashing):
-        bad, _ = wait_until("the rollback", partial(rolled_back, project), within_s=180)
+        bad = wait_until(partial(rolled_back, project), "the rollback", within_s=180, tolerate=NODE_ERRORS)
         assert (bad["result"], bad["verdict"]["outcome"]) == ("failed", "rolled back")
         assert bad["changes"] == [{"service": "app", "kind": "updated", "detail": None}]
         user.manor(project, "down", "--yes")
@@ -273,7 +295,9 @@ def test_a_completed_global_service_does_not_run_again_after_a_drain(user, tmp_p
     seed = "{image: 'oci:busybox', command: busybox true, restart: 'no', deploy: {mode: global}}"
     (tmp_path / "compose.yaml").write_text(f"name: seeded\nservices: {{seed: {seed}}}")
     manor("deploy")
-    wait_until("the runs", lambda: manor("ps", "--instances").count("completed") == 3, within_s=90)
+    wait_until(
+        lambda: manor("ps", "--instances").count("completed") == 3, "the runs", within_s=90, tolerate=NODE_ERRORS
+    )
     node = nodes_without_volumes(manor)[-1]
     manor("node", "drain", node)
     manor("node", "activate", node)
@@ -334,7 +358,7 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     manor = partial(user.manor, project)
 
     def serves(node, url, text):
-        wait_until(f"{url} on {node}", lambda: curl(user, node, url) == text, within_s=180)
+        wait_until(lambda: curl(user, node, url) == text, f"{url} on {node}", within_s=180, tolerate=NODE_ERRORS)
 
     def backed_up():
         (volume,) = (one for one in json.loads(manor("volumes", "--json")) if one["name"] == "app/pages")
@@ -354,7 +378,7 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
 
     (project / "notes.yaml").write_text(NOTES)
     manor("deploy", "-f", "compose.yaml", "-f", "notes.yaml")
-    holder, _ = wait_until("a backup on two nodes", backed_up, within_s=180)
+    holder = wait_until(backed_up, "a backup on two nodes", within_s=180, tolerate=NODE_ERRORS)
     refusal = manor("deploy", "--backup", status=1)
     assert f"not enabled on {holder}" in refusal and "build:" not in refusal
     edge, other = (name for name in cluster.names if name != holder)
@@ -367,7 +391,12 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     cluster.kill_node(holder)
     urls = ["http://notes.example.com", "http://any:8000"] * 6
     assert [curl(user, edge, url) for url in urls] == ["first"] * len(urls)
-    wait_until("the node is dead", lambda: f"{holder} (dead)" in manor("volumes", status=None), within_s=180)
+    wait_until(
+        lambda: f"{holder} (dead)" in manor("volumes", status=None),
+        "the node is dead",
+        within_s=180,
+        tolerate=NODE_ERRORS,
+    )
     manor("volumes", "save", "pages", "backup.tar", "--last-backup")
     manor("volumes", "load", "pages", "backup.tar", "--node", other)
     serves(edge, "http://any:8001/log", "started\n" * 2)

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from manor.demo import node
 from manor.demo.cluster import REACHABLE_WITHIN_S, Cluster
-from manor.demo.wait import wait_until
 from manor.kernel.namespaces import in_network_namespace
 from tests.demo.machines import machines
 from tests.demo.servers import PUBLIC, run_at_boot
 from tests.demo.snapshot import installed_tree
+from tests.waiting import NODE_ERRORS, wait_until
 
 _OPERATOR = "192.0.2.1"
 # The nodes have no package mirror, and this kernel may lack WireGuard.
@@ -77,7 +77,9 @@ class RentedServers(Cluster):
         running = node.boot(self.spec(name), self.record.bridge)
         self._note(name, running)
         self.on_router(_for_node(name, _cables(self.profiles[name], running.pid)))
-        wait_until(f"{name} answers", lambda: self.run(name, "true") == "", within_s=REACHABLE_WITHIN_S)
+        wait_until(
+            lambda: self.run(name, "true") == "", f"{name} answers", within_s=REACHABLE_WITHIN_S, tolerate=NODE_ERRORS
+        )
         return running
 
     def _ssh_host(self, name):

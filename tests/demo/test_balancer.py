@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from manor.demo.example_site import EXAMPLE
-from manor.demo.wait import wait_until
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -40,7 +40,7 @@ def start_nginx(directory, port):
 
 async def check_balancer(path):
     with socket.socket(socket.AF_UNIX) as probe:
-        wait_until("nginx", lambda: probe.connect_ex(path) == 0, within_s=60)
+        wait_until(lambda: probe.connect_ex(path) == 0, "nginx", within_s=60, tolerate=NODE_ERRORS)
     async with aiohttp.ClientSession("http://shop", connector=aiohttp.UnixConnector(path)) as client:
 
         async def upload():

@@ -12,9 +12,9 @@ import pytest
 
 from manor.config.errors import ManorError
 from manor.demo.cluster import Cluster, CommandFailed, clean, own_processes
-from manor.demo.wait import wait_until
 from manor.kernel import cgroups, mounts, netlink
 from tests.demo.machines import label, machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.alone("cluster")]  # one beside that of the demo is enough
 
@@ -61,18 +61,20 @@ def test_what_a_node_writes_outlives_a_loss_of_power(cluster: Cluster) -> None:
 
 def test_a_machine_can_be_switched_off_from_inside(cluster: Cluster) -> None:
     subprocess.run([*cluster.ssh, "node2", "poweroff"], timeout=120)
-    wait_until("it is off", lambda: not cluster.is_alive("node2"), within_s=120)
+    wait_until(lambda: not cluster.is_alive("node2"), "it is off", tolerate=NODE_ERRORS)
     cluster.kill_node("node2")
     cluster.start_node("node2")
-    wait_until("node1 reaches it", lambda: reaches(cluster, "node1", "node2"), within_s=60)
+    wait_until(lambda: reaches(cluster, "node1", "node2"), "node1 reaches it", within_s=60, tolerate=NODE_ERRORS)
 
 
 def test_a_cut_machine_is_silent_until_it_is_connected_again(cluster: Cluster) -> None:
-    wait_until("node1 reaches node2", lambda: reaches(cluster, "node1", "node2"), within_s=60)
+    wait_until(lambda: reaches(cluster, "node1", "node2"), "node1 reaches node2", within_s=60, tolerate=NODE_ERRORS)
     cluster.cut("node2")
     assert not reaches(cluster, "node1", "node2")
     cluster.heal("node2")
-    wait_until("node1 reaches node2 again", lambda: reaches(cluster, "node1", "node2"), within_s=60)
+    wait_until(
+        lambda: reaches(cluster, "node1", "node2"), "node1 reaches node2 again", within_s=60, tolerate=NODE_ERRORS
+    )
 
 
 def test_a_failing_command_is_one_line_with_node_command_and_reason(cluster: Cluster) -> None:

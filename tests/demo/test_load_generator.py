@@ -14,7 +14,7 @@ import pytest
 
 from manor.demo import load_generator
 from manor.demo.load_generator import SiteFailed, SteadyLoad
-from manor.demo.wait import WaitTimeout, wait_until
+from tests.waiting import wait_until
 
 
 class Book(BaseHTTPRequestHandler):
@@ -76,7 +76,7 @@ def test_a_visitor_signs_with_the_forms_token_and_reads_it_back(host: str) -> No
 def test_a_steady_load_counts_every_failure_and_keeps_the_first(host: str) -> None:
     Book.fail_every = 10
     with SteadyLoad([host], rate=200, seconds_max=120) as load:
-        wait_until("a hundred requests", lambda: load.tally.requests >= 100, within_s=120)
+        wait_until(lambda: load.tally.requests >= 100, "a hundred requests")
     tally = load.stop()
     assert tally.failed == tally.requests // 10
     assert tally.failures[0].endswith("/whoami: status 502")
@@ -90,11 +90,3 @@ def test_nobody_listening_is_one_line_with_the_address(monkeypatch: pytest.Monke
         monkeypatch.setattr(load_generator, "BALANCER_PORT", port)
         with pytest.raises(SiteFailed, match=rf"^http://127\.0\.0\.1:{port}/: .*refused"):
             load_generator.read_book("127.0.0.1")
-
-
-def test_waiting_ends_with_the_last_reason() -> None:
-    def never() -> bool:
-        raise SiteFailed("status 502")
-
-    with pytest.raises(WaitTimeout, match="the site: not within 0 s; last error: status 502"):
-        wait_until("the site", never, within_s=0.2)

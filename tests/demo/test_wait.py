@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.config.errors import ManorError
 from manor.demo.wait import WaitTimeout, wait_until
 
 
@@ -14,3 +15,11 @@ def test_finding_nothing_is_no_success(nothing):
 @pytest.mark.parametrize("result", [True, 0, "", [0]])
 def test_a_result_is_returned(result):
     assert wait_until("a response", lambda: result, within_s=0)[0] is result
+
+
+def test_waiting_ends_with_the_last_reason():
+    def never():
+        raise ManorError("status 502")
+
+    with pytest.raises(WaitTimeout, match="the site: not within 0 s; last error: status 502"):
+        wait_until("the site", never, within_s=0.2)

@@ -2,11 +2,11 @@
 
 import json
 
-from manor.demo.wait import wait_until
 from manor.ports import VERWALTER_PORT
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.docs.procedures import Computer
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 ACCOUNT = "id deploy || { useradd -m -p '*' deploy; cp -r /root/.ssh ~deploy; chown -R deploy ~deploy; }"
 STAND_INS = {"busybox:1.37": "oci:busybox", "node1.example.com": "node1", "example.com": "test"}
@@ -27,7 +27,12 @@ def follow_preview_guide(cluster, admin_config, directory):
     def use_token(command):
         token = runner.environment["VERWALTER_TOKEN"] = admin.run(command).stdout.strip()
         agent = cluster.agent("node1", VERWALTER_PORT, token)
-        wait_until("node1 knows the token", lambda: agent.ask("GET", "/v1/status").status == 200, within_s=180)
+        wait_until(
+            lambda: agent.ask("GET", "/v1/status").status == 200,
+            "node1 knows the token",
+            within_s=180,
+            tolerate=NODE_ERRORS,
+        )
 
     def follow(command, shown):
         output = runner.run(command).stdout

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.demo.wait import wait_until
 from manor.verwalter.render import renderer
 from manor.verwalter.render.deployer import variables_of_node
 from tests.demo.snapshot import installed_machines
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.docs.procedures import Computer
+from tests.waiting import NODE_ERRORS, wait_until
 
 SCHEDULERS = DOCS / "howto/schedulers"
 each_example = pytest.mark.parametrize("example", ["main.py", "main.lua"])
@@ -76,7 +76,7 @@ def test_the_guide_works_as_written(tmp_path):
         def follow(text):
             for command, shown in commands(text):
                 if "shadow diff" in command:  # a restarted verwalter needs an election and a round first
-                    wait_until(command, lambda command=command: succeeds(command), within_s=120)
+                    wait_until(lambda command=command: succeeds(command), command, tolerate=NODE_ERRORS)
                 output = user.run(command).stdout
                 assert [line for line in shown if not is_shown(line, output)] == []
 
@@ -91,7 +91,7 @@ def test_the_guide_works_as_written(tmp_path):
         follow(trial)
         assert greeters("first") == set()  # the built-in scheduler calls its instance `web-a.0`
         follow(activation)
-        wait_until("an instance on each node", lambda: len(greeters("first")) == 2, within_s=120)
+        wait_until(lambda: len(greeters("first")) == 2, "an instance on each node", tolerate=NODE_ERRORS)
         write_site(user.directory, "second")
         user.manor("deploy")
-        wait_until("the new release on each node", lambda: len(greeters("second")) == 2, within_s=120)
+        wait_until(lambda: len(greeters("second")) == 2, "the new release on each node", tolerate=NODE_ERRORS)

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from manor.demo.cluster import Cluster
-from manor.demo.wait import wait_until
 from manor.provision.packages import fetch_dependencies
 from tests.demo.snapshot import installed_machines
 from tests.docs.pages import write_files
+from tests.waiting import NODE_ERRORS, wait_until
 
 ROOT = Path(__file__).parents[2]
 CONTROL = """Package: needs
@@ -73,11 +73,13 @@ def test_podman_instead_of_lithos(tmp_path: Path) -> None:
             return next(iter(found)) if list(found.values()) == [f"wiki docker.io/library/nginx:{version}"] else None
 
         setup(*cluster.names)
-        wait_until("it runs", lambda: place_of("1.26", cluster.names), within_s=300)
+        wait_until(lambda: place_of("1.26", cluster.names), "it runs", within_s=300, tolerate=NODE_ERRORS)
         release = tmp_path / "nodes/verwalter/runtime/wiki/v1.yaml"
         release.with_name("v2.yaml").write_text(release.read_text().replace("1.26", "1.27"))
         setup()
-        place, _ = wait_until("the new version runs", lambda: place_of("1.27", cluster.names), within_s=300)
+        place = wait_until(
+            lambda: place_of("1.27", cluster.names), "the new version runs", within_s=300, tolerate=NODE_ERRORS
+        )
         cluster.kill_node(place)
         others = [name for name in cluster.names if name != place]
-        wait_until("another machine runs it", lambda: place_of("1.27", others), within_s=300)
+        wait_until(lambda: place_of("1.27", others), "another machine runs it", within_s=300, tolerate=NODE_ERRORS)

@@ -15,9 +15,9 @@ from manor.config.errors import ManorError
 from manor.demo import load_generator, main
 from manor.demo.cluster import Cluster
 from manor.demo.example_site import EXAMPLE, GuestBook, build_environment, build_package
-from manor.demo.wait import wait_until
 from tests.demo.machines import machines
 from tests.docs.pages import commands, is_shown
+from tests.waiting import NODE_ERRORS, wait_until
 
 ROOT = Path(__file__).parents[2]
 UNITS = ("cantal", "lithos", "verwalter")
@@ -91,10 +91,12 @@ def test_every_command_prints_what_the_text_shows(cluster: Cluster, tmp_path: Pa
 
     for typed, shown in commands((ROOT / "docs/tutorial.md").read_text()):
         if typed == "manor status":  # which changes nothing: what it shows may take a moment to become true
-            wait_until(typed, functools.partial(type_in, typed, shown), within_s=300)
+            wait_until(functools.partial(type_in, typed, shown), typed, within_s=300, tolerate=NODE_ERRORS)
         else:
             type_in(typed, shown)
         if typed in DOES:
-            wait_until(f"what `{typed}` does", functools.partial(DOES[typed], cluster), within_s=300)
+            wait_until(
+                functools.partial(DOES[typed], cluster), f"what `{typed}` does", within_s=300, tolerate=NODE_ERRORS
+            )
     for name in ("node1", "node2", "node3"):
         assert cluster.run(name, "systemctl", "is-active", *UNITS).split() == ["active"] * 3

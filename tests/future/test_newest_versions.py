@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.compose.applications import orders
 from tests.compose.applications.images import stand_ins
 from tests.compose.deployment import DOMAIN, bare_nodes
 from tests.future.nodes import adapt_to_this_kernel, unstable_tree
 from tests.storage.testbed import StorageBed
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -118,7 +118,7 @@ def test_status_names_the_node_whose_daemons_run_an_old_libc(user):
     def advised_nodes():
         return re.findall("manor node reboot (.*)", user.manor(user.directory, "status", status=None))
 
-    nodes, _ = wait_until("the advice", advised_nodes, within_s=WAIT_S)
+    nodes = wait_until(advised_nodes, "the advice", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert nodes == ["node2"]
 
 
@@ -140,7 +140,7 @@ def test_a_large_outage_reaches_ntfy(user):
     cluster = user.cluster
     server = orders.Site(cluster.address("node1"), NTFY_PORT)
     cluster.run("node1", "systemd-run", "ntfy", "serve", f"--listen-http=:{NTFY_PORT}")
-    wait_until("ntfy", lambda: server.request("/v1/health"), within_s=WAIT_S)
+    wait_until(lambda: server.request("/v1/health"), "ntfy", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert "accepted a test" in user.manor(user.directory, "alerts", "add", f"ntfy://{server.address}:{NTFY_PORT}/ops")
 
     series = [f'label_replace(vector(1), "shop", "{number}", "", "")' for number in range(ALERTS)]
@@ -155,7 +155,7 @@ def test_a_large_outage_reaches_ntfy(user):
         messages = map(json.loads, server.request("/ops/json?poll=1").splitlines())
         return [message for message in messages if "ausgeführt" in message["message"]]
 
-    arrived, _ = wait_until("the notification", notifications, within_s=WAIT_S)
+    arrived = wait_until(notifications, "the notification", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert int(re.search(r"FIRING:(\d+)", arrived[0]["title"])[1]) >= ALERTS
 
 
@@ -225,8 +225,13 @@ def test_an_update_of_libc_on_all_nodes_at_once_fails_no_request(user, project, 
         ThreadPoolExecutor() as pool,
     ):
         print(*pool.map(update, cluster.names))
-        wait_until("the new library", are_others_restarted, within_s=WAIT_S)
-        wait_until("the advice", lambda: "reboot" in user.manor(user.directory, "status", status=None), within_s=WAIT_S)
+        wait_until(are_others_restarted, "the new library", within_s=WAIT_S, tolerate=NODE_ERRORS)
+        wait_until(
+            lambda: "reboot" in user.manor(user.directory, "status", status=None),
+            "the advice",
+            within_s=WAIT_S,
+            tolerate=NODE_ERRORS,
+        )
         storage.wait_until_healthy()
         storage.check()
     assert failures(requests) == [], user.manor(project, "logs", "--tail=50", status=None)

@@ -138,7 +138,9 @@ def agents(tmp_path_factory):
         state = ("--storage-dir", directory / "var", "--log-dir", directory / "log")
         agents.start(stack, "verwalter", "manor.verwalter.daemon", "--key-file", key, "--tokens-file", tokens, *state)
         for agent in PORTS:
-            wait_until(lambda agent=agent: agents.status(agent, LOOPBACK, "GET", "/v1/health", {}) == 200)
+            wait_until(
+                lambda agent=agent: agents.status(agent, LOOPBACK, "GET", "/v1/health", {}) == 200, tolerate=OSError
+            )
         yield agents
 
 
@@ -208,4 +210,4 @@ def test_the_proxy_to_cantal_grants_no_extra_rights(agents):
     assert join(agents.bearer("viewer")) == 403
     assert join(agents.bearer("shop-admin")) == 403
     assert join({"Cookie": f"manor={agents.tokens['admin']}", "Origin": "http://other.example"}) == 403
-    wait_until(lambda: join(agents.bearer("operator")) == 200)
+    wait_until(lambda: join(agents.bearer("operator")) == 200, tolerate=OSError)

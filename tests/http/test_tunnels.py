@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.http import tunnels
 from manor.http.client import Client, NoConnection
+from tests.waiting import NODE_ERRORS, wait_until
 
 COMMAND = ("sh", "-c", 'while read line; do echo $$; eval "$line"; done')
 
@@ -57,14 +57,14 @@ def test_the_last_words_of_a_failing_ssh_are_the_error(capfd):
 def test_an_ssh_that_waits_for_the_user_is_heard(capfd):
     agent = Client("127.0.0.1:1", through="node", ssh=("sh", "-c", "echo touch your key >&2; exec cat >/dev/null"))
     with agent.keep_alive():
-        printed, _ = wait_until("the message", lambda: capfd.readouterr().err or None, within_s=60)
+        printed = wait_until(lambda: capfd.readouterr().err or None, "the message", within_s=60, tolerate=NODE_ERRORS)
     assert printed == "tunnel to node, port 1: touch your key\n"
 
 
 def test_the_notice_of_a_simultaneous_login_is_not_shown(capfd):
     script = r"printf 'ControlSocket /s already exists, disabling multiplexing\r\nNext\r\n' >&2; exec cat"
     with tunnels.tunnel(("sh", "-c", script)):
-        printed, _ = wait_until("the message", lambda: capfd.readouterr().err or None, within_s=60)
+        printed = wait_until(lambda: capfd.readouterr().err or None, "the message", within_s=60, tolerate=NODE_ERRORS)
     assert printed == "Next\n"
 
 

@@ -15,7 +15,6 @@ from manor.ceph.config import CEPH_CONF, CONFIG_FILE, Disk, Server, StorageConfi
 from manor.ceph.pool import MAP_OPTIONS
 from manor.ceph.protocol import Request
 from manor.demo.cluster import mac_for
-from manor.demo.wait import wait_until
 from manor.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES
 from manor.volumes.attached import STATUS_FILE, StorageStatus, attached_path
 from manor.volumes.presence import OwnVolumes
@@ -26,6 +25,7 @@ from tests.machines.node import Node
 from tests.machines.qemu import DEADLINE_S
 from tests.storage import pressure
 from tests.storage.testbed import open_testbed
+from tests.waiting import NODE_ERRORS, wait_until
 
 WITH_CEPH = Variant(
     name="ceph",
@@ -76,7 +76,9 @@ class StorageMachine(Node):
     def withdraw(self):
         """Unassign the volume, and wait for the end of an attempt to map it, which could still win the lock."""
         self.schedule()
-        wait_until(f"the release on {self.name}", lambda: IMAGE not in self.held(), within_s=DEADLINE_S)
+        wait_until(
+            lambda: IMAGE not in self.held(), f"the release on {self.name}", within_s=DEADLINE_S, tolerate=NODE_ERRORS
+        )
 
     def wait_until_held(self, condition=lambda held: held.is_done):
         def check():
@@ -85,7 +87,7 @@ class StorageMachine(Node):
                 raise ValueError(held)
             return held
 
-        return wait_until(f"the volume on {self.name}", check, within_s=DEADLINE_S)[0]
+        return wait_until(check, f"the volume on {self.name}", within_s=DEADLINE_S, tolerate=NODE_ERRORS)
 
     def acknowledged(self):
         return set(self.wait_for("grep -rhoE 'wrote vm.-[0-9]+' /var/log/lithos").split()) - {"wrote"}

@@ -51,7 +51,7 @@ def test_a_purge_restores_the_machine_and_keeps_the_data(tmp_path):
             output = shell("apt-get purge --yes manor")
             one_off.wait(60)
 
-        wait_until(lambda: shell(KERNEL_STATE) == before, lambda: shell(KERNEL_STATE))
+        wait_until(lambda: shell(KERNEL_STATE) == before, lambda: shell(KERNEL_STATE), tolerate=OSError)
         assert shell(f"cat /var/lib/manor/volumes/shop/data/table {' '.join(COPIES)}") == "rows\n" * 3
         assert "keeping the data in /var/lib/manor" in output
         assert shell("ls /var/lib/verwalter").split() == ["backups", "wal-copies"]

@@ -12,11 +12,11 @@ import subprocess
 import threading
 
 from manor.delivery.build_protocol import PACKAGES
-from manor.demo.wait import wait_until
 from manor.kernel import namespaces
 from manor.packaging.deb import build_package
 from manor.provision.packages import INGRESS_PACKAGES, download_packages, fetch_dependencies
 from tests.ports import free_port
+from tests.waiting import NODE_ERRORS, wait_until
 
 HOST, USER, PASSWORD = "registry.test", "ann", "pull-7f3c1e9a55d2"
 BCRYPT = "$2b$04$tPuVt0fyg.GQZLGKSe9wV.86tECv4pSMzKbAwK15QCPGncaHnVLwW"  # of PASSWORD
@@ -100,7 +100,9 @@ def serve_registry(address, directory, layouts):
             subprocess.Popen(["docker-registry", "serve", directory / "config.json"], **quiet)
         )
         stack.callback(process.kill)
-        wait_until("the registry", lambda: socket.create_connection((address, port)), within_s=60)[0].close()
+        wait_until(
+            lambda: socket.create_connection((address, port)), "the registry", within_s=60, tolerate=NODE_ERRORS
+        ).close()
         copy = ["skopeo", "copy", "--quiet", "--dest-tls-verify=false", f"--dest-creds={USER}:{PASSWORD}"]
         for name, layout in layouts.items():
             target, direct = f"docker://{address}:{port}/{name}", os.environ | {"NO_PROXY": address}

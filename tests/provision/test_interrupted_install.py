@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
-from manor.demo.wait import wait_until
 from manor.provision.packages import Package, install
+from tests.waiting import NODE_ERRORS, wait_until
 
 # Only the first installation waits for the gate. Each logs the package that it finds at its end.
 APT_GET = """#!/bin/sh
@@ -48,9 +48,14 @@ def test_an_installation_waits_for_the_one_that_a_killed_setup_left_running(tmp_
     with ThreadPoolExecutor() as pool:
         try:
             first = pool.submit(install_version, "first")
-            wait_until("apt-get starts", (tmp_path / "started").exists, within_s=60)
+            wait_until((tmp_path / "started").exists, "apt-get starts", within_s=60, tolerate=NODE_ERRORS)
             second = pool.submit(install_version, "second")
-            wait_until("the second waits", lambda: second.done() or node.has_waiting_script(), within_s=60)
+            wait_until(
+                lambda: second.done() or node.has_waiting_script(),
+                "the second waits",
+                within_s=60,
+                tolerate=NODE_ERRORS,
+            )
         finally:
             (tmp_path / "gate").touch()
         first.result()

@@ -5,11 +5,11 @@ import re
 import shutil
 from dataclasses import replace
 
-from manor.demo.wait import wait_until
 from tests.backup.test_cluster import sftp_repository
 from tests.sequences.model import STORE, Invariant, Violation, project_name
 from tests.sequences.run import COMMAND_WITHIN_S, SETTLE_WITHIN_S
 from tests.sequences.testbed import VOLUMES
+from tests.waiting import NODE_ERRORS, wait_until
 
 POLICY = ("--schedule", "every 5m", "--keep", "last=1", "--drill-schedule", "never", "--window", "off")
 
@@ -111,14 +111,15 @@ def boot_without_disk(run, step):
         statuses = (0, 1, 3)  # on a single node, nothing responds until its verwalter has started
         return (volumes / key).exists() or "and is gone" in run.once("status", statuses=statuses).stdout
 
-    wait_until(f"a problem about {key}", has_reacted, within_s=SETTLE_WITHIN_S)
+    wait_until(has_reacted, f"a problem about {key}", within_s=SETTLE_WITHIN_S, tolerate=NODE_ERRORS)
     if (volumes / key).exists():
         raise Violation((Invariant.FRESHNESS, f"{key} was created again on {home}"))
     status = bed.cluster.file(home, "/run/lithos/status.json")  # or a retry may start it just before that schedule
     wait_until(
-        "the end of its retries",
         lambda: f"{run.model.projects[project_name(key)].database}-" not in status.read_text(),
+        "the end of its retries",
         within_s=SETTLE_WITHIN_S,
+        tolerate=NODE_ERRORS,
     )
     shutil.rmtree(volumes, ignore_errors=True)
     disk.rename(volumes)

@@ -2,12 +2,12 @@
 
 import shutil
 
-from manor.demo.wait import wait_until
 from tests.sequences import backup_steps, node_steps, project_steps
 from tests.sequences.backup_steps import listed_snapshots
 from tests.sequences.engines import find_rows
 from tests.sequences.model import ADMINISTRATORS, NODES, Invariant, Violation, Volume
 from tests.sequences.run import SETTLE_WITHIN_S
+from tests.waiting import NODE_ERRORS, wait_until
 
 
 def lose_cluster(run, step):
@@ -70,7 +70,9 @@ def _check_recovery(run, project):
         expected = len(project.lost_volume.saved_rows)
         raise Violation((Invariant.FRESHNESS, f"{project.name} was recovered with {len(rows)} of {expected} rows"))
     project.lost_volume = None
-    mounted, _ = wait_until("its volume", lambda: bed.mounted_volume(project, model.up), within_s=SETTLE_WITHIN_S)
+    mounted = wait_until(
+        lambda: bed.mounted_volume(project, model.up), "its volume", within_s=SETTLE_WITHIN_S, tolerate=NODE_ERRORS
+    )
     if mounted != project.key:
         raise Violation((Invariant.FRESHNESS, f"{project.release.mount} was {project.key}, and is now {mounted}"))
     model.volumes[project.key] = Volume(rows=rows)

@@ -2,10 +2,10 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from manor.demo.wait import wait_until
 from tests.sequences import bystander, invariants
 from tests.sequences.access_steps import note_token
 from tests.sequences.model import NODES
+from tests.waiting import NODE_ERRORS, wait_until
 
 HEARS_WITHIN_S = 200
 
@@ -120,9 +120,10 @@ def boot(run, step):
         if node in model.forgotten:
             agent = run.observe(node)
             wait_until(
-                f"{node} to hear that it is forgotten",
                 lambda: node in agent.get("/v1/status")["forgotten_nodes"],
+                f"{node} to hear that it is forgotten",
                 within_s=HEARS_WITHIN_S,
+                tolerate=NODE_ERRORS,
             )
         run.settle()
 

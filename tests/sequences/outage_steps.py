@@ -48,7 +48,7 @@ def cut_off_and_fail_to_restore(run, step):
         bed.nodes[target].run("systemctl", "unmask", "--runtime", WORKER_UNIT)
         run.require("run again" in output and "nothing was changed" not in output, output)
         failure = f"{home} does not serve {key} after the failed restore"
-        response = run.require_soon(Invariant.DURABILITY, failure, lambda: bed.request_rows(home, step.subject))
+        response = _require_rows(run, Invariant.DURABILITY, failure, home, step.subject)
         require_fresh(key, model.volumes[key], response, home)
 
 
@@ -85,6 +85,16 @@ def _volume(run, step):
     """Return the key and the node of the volume that the step's project uses."""
     key = run.model.projects[step.subject].key
     return key, run.model.volumes[key].home
+
+
+def _require_rows(run, invariant, failure, node, project, **deadline):
+    """Return the text of a project's rows, which may be empty, once a node serves them."""
+
+    def responses():
+        rows = run.bed.request_rows(node, project)
+        return [] if rows is None else [rows]
+
+    return run.require_soon(invariant, failure, responses, **deadline)[0]
 
 
 def _reports_stale_write(run, key, node):
@@ -156,7 +166,7 @@ def boot_without_leader(run, step):
         run.require(command, f"the status names no command for {home}:\n{status}")
         run.once(*command[1].split(), "--yes")
     failure = f"{home} does not serve {key}"
-    response = run.require_soon(Invariant.BOOT, failure, lambda: bed.request_rows(home, step.subject))
+    response = _require_rows(run, Invariant.BOOT, failure, home, step.subject)
     require_fresh(key, model.volumes[key], response, home)
     for node in model.members - {home}:
         bed.boot(node)
@@ -190,5 +200,5 @@ def kill_client(run, step):
         _excuse_outage(run, node)
         node_steps.kill(run, replace(step, node=node))
     failure = f"a client on the dead {node} keeps {project.key} locked"
-    run.require_soon(Invariant.DEAD_CLIENTS, failure, lambda: bed.request_rows(home, project.name), UNLOCKED_WITHIN_S)
+    _require_rows(run, Invariant.DEAD_CLIENTS, failure, home, project.name, within_s=UNLOCKED_WITHIN_S)
     node_steps.boot(run, replace(step, node=node))

@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from manor.demo.wait import wait_until
 from tests.sequences.engines import ENGINES
 from tests.sequences.invariants import require_fresh
 from tests.sequences.model import CI, LOCAL_ROWS, OPERATOR, Engine, Invariant, Violation, Volume
 from tests.sequences.run import SETTLE_WITHIN_S
+from tests.waiting import NODE_ERRORS, wait_until
 
 
 def deploy_words(run, project, release):
@@ -59,7 +59,9 @@ def discover_volume(run, project):
     response = run.request_at_once(project, row)
     volume = Volume(rows={row} | {local for local in LOCAL_ROWS if local in response})
     require_fresh(f"the new volume of {project.name}", volume, response, "its node")
-    key, _ = wait_until("the new volume", lambda: bed.mounted_volume(project, model.up), within_s=SETTLE_WITHIN_S)
+    key = wait_until(
+        lambda: bed.mounted_volume(project, model.up), "the new volume", within_s=SETTLE_WITHIN_S, tolerate=NODE_ERRORS
+    )
     if project.keys.setdefault(project.release.mount, key) != key:
         raise Violation((Invariant.FRESHNESS, f"{project.release.mount} was {project.key}, and is now {key}"))
     model.volumes[key] = volume

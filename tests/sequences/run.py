@@ -10,12 +10,13 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 from manor.config.errors import ManorError
-from manor.demo.wait import WaitTimeout, wait_until
+from manor.demo.wait import WaitTimeout
 from manor.model.schedule_parts import Schedule
 from manor.provision.forgetting import read_view
 from manor.volumes.operation import running_on
 from tests.sequences import bystander, invariants, servers
 from tests.sequences.model import ROLES, Invariant, Model, Step, Violation, is_in_memory, project_name
+from tests.waiting import NODE_ERRORS, wait_until
 
 COMMAND_WITHIN_S = 420
 SETTLE_WITHIN_S = 200  # a lock's lease is 90 s, and nodes fetch the cluster record every two minutes
@@ -132,7 +133,7 @@ class Run:
     def require_soon(self, invariant, failure, condition, within_s=SETTLE_WITHIN_S):
         """Return the condition's first result. `failure` says what is the case if there is none in time."""
         try:
-            return wait_until(failure, condition, within_s=within_s)[0]
+            return wait_until(condition, failure, within_s=within_s, tolerate=NODE_ERRORS)
         except WaitTimeout as timeout:
             raise Violation((invariant, str(timeout))) from None
 

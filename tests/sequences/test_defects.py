@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.sequences import bystander, defects, plan
 from tests.sequences.model import Invariant, Step, Violation
 from tests.sequences.plan import SCENARIOS, play, read_steps
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
@@ -35,7 +35,9 @@ def test_defects_of_access_and_restarts(run):
     model = run.model
     play(run, Step("create", "ann", "node2"))
     os.kill(next(iter(run.sessions.values())).pid, signal.SIGHUP)
-    found, _ = wait_until("the signal's effect", lambda: dict(bystander.disturbances(run)), within_s=60)
+    found = wait_until(
+        lambda: dict(bystander.disturbances(run)), "the signal's effect", within_s=60, tolerate=NODE_ERRORS
+    )
     assert "got SIGHUP" in found[Invariant.UNDISTURBED]
 
     found = violated_by(run, defects.login_restarts_the_containers, Step("login", "ann", "node1"))

@@ -9,13 +9,13 @@ import pytest
 
 from manor.ceph.programs import StorageError
 from manor.config.errors import ManorError
-from manor.demo.wait import wait_until
 from manor.storage import holder
 from manor.storage.attachment import Attachment
 from manor.volumes.damage import Damage
 from manor.volumes.disk.sealed_copy import SealedCopy
 from manor.volumes.disk.volume import Volume
 from manor.volumes.replication import Assignment, Replication, Stage
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 
@@ -44,7 +44,7 @@ def holding(image, stage, mappings=("/dev/rbd0",), swap="", images=(), until="is
     thread = threading.Thread(target=node.run, daemon=True)
     thread.start()
     try:
-        wait_until("the stage", lambda: bool(getattr(node.report(), until)), within_s=60)
+        wait_until(lambda: bool(getattr(node.report(), until)), "the stage", within_s=60, tolerate=NODE_ERRORS)
         yield node
     finally:
         node.assignment = None
@@ -101,7 +101,7 @@ def test_it_finishes_the_swap_of_a_node_that_has_died(image, volume, was_exchang
         SealedCopy(volume, "restore")._exchange(inode)
     for _ in range(2):
         with holding(image, Stage.LIVE, swap="restore") as node:
-            wait_until("the swap", lambda: node.report().swapped == "restore", within_s=60)
+            wait_until(lambda: node.report().swapped == "restore", "the swap", within_s=60, tolerate=NODE_ERRORS)
         assert (volume.path / "rows").read_text() == "restore"
         assert [file.read_text() for file in image.root.glob("shop/.replaced/*/rows")] == ["old"]
 

@@ -5,7 +5,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from manor.demo.wait import WaitTimeout, wait_until
+from manor.demo.wait import WaitTimeout
 from manor.deployment.execute.replicated_volumes import fetch_storage
 from manor.kernel import cgroups
 from manor.ports import VERWALTER_PORT
@@ -18,6 +18,7 @@ from tests.compose.stand_in_images import PATH, python_layers, write_postgres, w
 from tests.storage.nodes import storage_machines
 from tests.storage.traffic import ALL_STORES, FILE_STORES, Traffic
 from tests.vagga.oci_images import layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 LEDGER = Path(__file__).with_name("ledger")
 WAIT_S = 300
@@ -108,7 +109,7 @@ class StorageBed:
             problems = self.agent().get("/v1/problems")["problems"]
             return [problem for problem in problems if problem == problem | fields | {"kind": kind}]
 
-        return wait_until(kind, find, within_s=WAIT_S)[0][0]
+        return wait_until(find, kind, within_s=WAIT_S, tolerate=NODE_ERRORS)[0]
 
     def wait_until_healthy(self):
         def is_healthy():
@@ -120,7 +121,7 @@ class StorageBed:
             return observe_pool(remotes).is_clean  # the reports may be from before a fault
 
         try:
-            wait_until("healthy storage", is_healthy, within_s=WAIT_S)
+            wait_until(is_healthy, "healthy storage", within_s=WAIT_S, tolerate=NODE_ERRORS)
         except WaitTimeout:
             for node in self.cluster.record.running:
                 print(node, self.cluster.run(node, "sh", "-c", _OSD_STATE))

@@ -10,7 +10,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from manor.demo.wait import wait_until
+from tests.waiting import NODE_ERRORS, wait_until
 
 PORT = 8000
 FILE_STORES = ("uploads", "sqlite")
@@ -75,7 +75,8 @@ class Traffic:
         def have_all_written():
             return {write.store for write in self.acknowledged[-200:] if write.began > since} == set(self._stores)
 
-        return wait_until("new writes", have_all_written, within_s=within_s)[1]
+        wait_until(have_all_written, "new writes", within_s=within_s, tolerate=NODE_ERRORS)
+        return time.monotonic() - since
 
     def lost(self, address):
         """The acknowledged writes that cannot be read back."""
@@ -84,7 +85,7 @@ class Traffic:
         def read_all():
             return {store: set(request(address, "GET", f"/{store}", 120)) for store in self._stores}
 
-        stored, _ = wait_until("the stored entries", read_all, within_s=300)
+        stored = wait_until(read_all, "the stored entries", within_s=300, tolerate=NODE_ERRORS)
         return [write for write in writes if write.entry not in stored[write.store]]
 
     def forks(self):

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from pyrage import x25519
 
-from manor.demo.wait import wait_until
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.clusters import Cluster as SavedCluster
@@ -17,6 +16,7 @@ from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_cluster
 from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
+from tests.waiting import NODE_ERRORS, wait_until
 
 ROOT = Path(__file__).parents[2]
 CLUSTER_KEY = "/etc/manor/cluster.key"
@@ -77,9 +77,10 @@ def test_two_computers_share_a_cluster(tmp_path):
         carol = Computer(cluster, tmp_path / "carol", ann.directory)
         ann.follow("Colleagues without root")
         wait_until(
-            "node1 knows the token",
             lambda: statuses((ann.directory / "carol.token").read_text().strip(), "node1") == {200},
+            "node1 knows the token",
             within_s=180,
+            tolerate=NODE_ERRORS,
         )
         assert carol.follow("Logging in with a token")[0].endswith(" as carol\n")
         assert "node3" in carol.manor("node", "list").stdout
@@ -89,16 +90,20 @@ def test_two_computers_share_a_cluster(tmp_path):
         cluster.kill_node("node3")
         peers = [cluster.agent(node, CANTAL_PORT, None) for node in ("node1", "node2")]
         wait_until(
-            "node3 is down for both",
             lambda: all(sum(not peer["available"] for peer in agent.get("/v1/peers")["peers"]) for agent in peers),
-            within_s=120,
+            "node3 is down for both",
+            tolerate=NODE_ERRORS,
         )
         warnings = ann.follow("Removing a colleague")
         assert ["node3 fetches the change" in text for text in warnings] == [False, True, True]
         assert is_rejected(bob.token, "node1", "node2")
         cluster.start_node("node3")
-        wait_until("node3 is back with the new key", lambda: alive() == set(cluster.names), within_s=300)
-        wait_until("node3 rejects the token", lambda: is_rejected(bob.token, "node3"), within_s=60)
+        wait_until(
+            lambda: alive() == set(cluster.names), "node3 is back with the new key", within_s=300, tolerate=NODE_ERRORS
+        )
+        wait_until(
+            lambda: is_rejected(bob.token, "node3"), "node3 rejects the token", within_s=60, tolerate=NODE_ERRORS
+        )
         (new_key,) = contents(CLUSTER_KEY)
         assert len(new_key.split()) == 1 and {new_key} != first_key
         new_identity, kept = parse_identities(*contents(DEFAULT_SANDBOX_KEY))

@@ -13,9 +13,9 @@ import pytest
 from manor.demo.cluster import Cluster
 from manor.demo.load_generator import read_book, sign_book
 from manor.demo.main import DIRECTORY, prune_images
-from manor.demo.wait import wait_until
 from manor.http.client import Client
 from manor.kernel import cgroups, mounts, netlink
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.alone("demo")]
 
@@ -103,7 +103,7 @@ def test_of_former_runs_only_what_deliveries_share_is_kept(tmp_path: Path) -> No
         (place / path).parent.mkdir(parents=True, exist_ok=True)
         (place / path).touch()
     prune_images(tmp_path / "images", before=0)
-    wait_until("all else is gone", lambda: not (tmp_path / "gone").exists(), within_s=60)
+    wait_until(lambda: not (tmp_path / "gone").exists(), "all else is gone", within_s=60, tolerate=NODE_ERRORS)
     assert sorted(path.relative_to(place).as_posix() for path in place.rglob("*")) == [".objects", ".objects/shared"]
 
 

@@ -8,12 +8,12 @@ import subprocess
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.ports import CANTAL_PORT
 from tests.demo.machines import rebooting
 from tests.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
 from tests.system.busy_site import requests_during_reboots, write_site
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.longest, pytest.mark.timeout(1200, func_only=False)]
 
@@ -49,14 +49,14 @@ class Operator(Computer):
                 raise ValueError(f"the states are {states} {done.stderr}")  # the timeout quotes it
             return True
 
-        wait_until(f"nodes {expected}", check, within_s=WITHIN_S)
+        wait_until(check, f"nodes {expected}", within_s=WITHIN_S, tolerate=NODE_ERRORS)
 
     def database(self, script):
         def attempt():
             done = self.manor("exec", "db", "sh", "-c", script, status=None)
-            return done.stdout if done.returncode == 0 else None
+            return done if done.returncode == 0 else None
 
-        return wait_until("the database", attempt, within_s=WITHIN_S)[0]
+        return wait_until(attempt, "the database", within_s=WITHIN_S, tolerate=NODE_ERRORS).stdout
 
 
 @pytest.fixture(scope="module")
@@ -84,10 +84,10 @@ def boot_without_a_leader(operator):
     for name in ("node1", "node2", "node3"):
         cluster.kill_node(name)
     cluster.start_node("node3")
-    wait_until("the status to name the override", is_held, within_s=WITHIN_S)
+    wait_until(is_held, "the status to name the override", within_s=WITHIN_S, tolerate=NODE_ERRORS)
     assert count_starts() == starts
     assert " has started" in operator.follow("Starting services without a leader", answer="y")[0]
-    wait_until("the database", lambda: count_starts() == starts + 1, within_s=WITHIN_S)
+    wait_until(lambda: count_starts() == starts + 1, "the database", within_s=WITHIN_S, tolerate=NODE_ERRORS)
 
     cluster.kill_node("node3")
     for name in ("node1", "node2"):
@@ -181,7 +181,7 @@ def reboot(operator):
     def connect(name, port):
         return socket.create_connection((cluster.address(name), port), 30)
 
-    wait_until("a pending reboot", is_pending, within_s=WITHIN_S)
+    wait_until(is_pending, "a pending reboot", within_s=WITHIN_S, tolerate=NODE_ERRORS)
     cluster.kill_node("node4")  # no member yet
     with rebooting(cluster, off_s=20), requests_during_reboots(cluster, connect, ports):
         (report,) = operator.follow("Rebooting", answer="y")
@@ -233,12 +233,19 @@ def replace(operator):
     def is_seen_down(cantal):
         return not any(peer["available"] for peer in cantal.get("/v1/peers")["peers"] if peer["hostname"] == "node1")
 
-    wait_until("node1 is down for both", lambda: all(map(is_seen_down, cantals)), within_s=WITHIN_S)
+    wait_until(
+        lambda: all(map(is_seen_down, cantals)), "node1 is down for both", within_s=WITHIN_S, tolerate=NODE_ERRORS
+    )
     assert "node1 is down and is left out" in operator.manor("setup", status=1).stdout
     setup, _ = operator.follow("Replacing a dead node")
     assert "node1 is down and is left out" in setup
     operator.wait_for_nodes(node2="alive", node3="alive", node4="alive")
-    wait_until("node4 to count three nodes", lambda: counted_by_node4(operator.cluster) == 3, within_s=WITHIN_S)
+    wait_until(
+        lambda: counted_by_node4(operator.cluster) == 3,
+        "node4 to count three nodes",
+        within_s=WITHIN_S,
+        tolerate=NODE_ERRORS,
+    )
     assert operator.database("cat /data/starts") == starts
 
 
@@ -266,11 +273,19 @@ def return_and_rejoin(operator):
     operator.wait_for_nodes(node4="alive", node2="forgotten")
     assert "node2 was removed from the cluster" in operator.manor("status", status=1).stdout
     wait_until(
-        "node2 to stop its database", lambda: "shop/db" not in cluster.run("node2", "lithos_ps"), within_s=WITHIN_S
+        lambda: "shop/db" not in cluster.run("node2", "lithos_ps"),
+        "node2 to stop its database",
+        within_s=WITHIN_S,
+        tolerate=NODE_ERRORS,
     )
     operator.manor("setup", "node2")
     operator.wait_for_nodes(node4="alive", node2="alive")
-    wait_until("a stale copy", lambda: "node2 (stale)" in operator.manor("volumes").stdout, within_s=WITHIN_S)
+    wait_until(
+        lambda: "node2 (stale)" in operator.manor("volumes").stdout,
+        "a stale copy",
+        within_s=WITHIN_S,
+        tolerate=NODE_ERRORS,
+    )
     assert operator.database("cat /data/row") == "july\n"
 
 
@@ -290,7 +305,7 @@ def reinstall(operator):
         report = operator.manor("status", status=None).stdout
         return counted_by_node4(cluster) == 2 and "share a host name" not in report
 
-    wait_until("both nodes to drop the old id", is_replaced, within_s=WITHIN_S)
+    wait_until(is_replaced, "both nodes to drop the old id", within_s=WITHIN_S, tolerate=NODE_ERRORS)
     assert operator.database("cat /data/row") == "july\n"
 
 
@@ -303,7 +318,7 @@ def lose_power(operator):
         (report,) = operator.follow("Power loss of the whole cluster", status=None)  # a busy CPU is a problem too
         return re.search(r"(?m)^shop .* 1/1", report) and len(re.findall(r"(?m)^node[24] +alive", report)) == 2
 
-    wait_until("both nodes and the database", lambda: bool(is_back()), within_s=WITHIN_S)
+    wait_until(lambda: bool(is_back()), "both nodes and the database", within_s=WITHIN_S, tolerate=NODE_ERRORS)
     assert operator.database("cat /data/row") == "july\n"
 
 

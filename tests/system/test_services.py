@@ -17,12 +17,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.demo.wait import wait_until
 from manor.kernel.files import write_whole
 from manor.kernel.namespaces import in_network_namespace
 from manor.ports import VERWALTER_PORT
 from manor.trust.tokens import make_token
 from tests.demo.snapshot import installed_machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -92,11 +92,17 @@ class Project:
                 raise ValueError(f"the problems are: {problems}")
             return True
 
-        wait_until(f"a problem with `{text}`", is_reported, within_s=180)
+        wait_until(is_reported, f"a problem with `{text}`", within_s=180, tolerate=NODE_ERRORS)
 
     def read(self, path):
         """A file of the database, once that is up."""
-        return wait_until("the database responds", lambda: self.client("node1", "db", 5432)(path), within_s=180)[0]
+        [content] = wait_until(
+            lambda: [self.client("node1", "db", 5432)(path)],
+            "the database responds",
+            within_s=180,
+            tolerate=NODE_ERRORS,
+        )
+        return content
 
     def holders(self):
         alive = filter(self.cluster.is_alive, self.cluster.names)
@@ -192,7 +198,7 @@ def test_a_deploy_under_load_fails_no_request_and_leaves_the_database_running(pr
         try:
             done = project.deploy("second")
             assert done.returncode == 0, done.stdout + done.stderr
-            wait_until("the old instances have exited", old_instances_are_gone, within_s=120)
+            wait_until(old_instances_are_gone, "the old instances have exited", tolerate=NODE_ERRORS)
         finally:
             stop.set()
     assert [one.result() for one in loads] == [{before, "second"}] * 3
@@ -209,7 +215,7 @@ def test_a_crashing_worker_rolls_everything_back_and_a_fix_succeeds_at_once(proj
     fixed = project.deploy("fixed")
     assert fixed.returncode == 0, fixed.stdout + fixed.stderr
     assert f"shop: back on {good}" in str(project.agent.get("/v1/logs/changes"))
-    wait_until("only the fix serves", lambda: {fetch() for _ in range(20)} == {"fixed"}, within_s=120)
+    wait_until(lambda: {fetch() for _ in range(20)} == {"fixed"}, "only the fix serves", tolerate=NODE_ERRORS)
     assert project.role()["rollback_to"] == good
 
 
@@ -247,13 +253,13 @@ def test_volume_backups_reach_a_second_node_and_restore_after_the_project_was_re
     project.wait_for_problem("disk full")
     assert not any(project.cluster.file(project.holders()[0], "/var/lib/verwalter/backups").glob("*/*/[0-9]*.dump"))
     declare("[/bin/busybox, seq, 500000]")
-    backup, _ = wait_until("a dump is copied", lambda: copied(".dump"), within_s=180)
+    backup = wait_until(lambda: copied(".dump"), "a dump is copied", within_s=180, tolerate=NODE_ERRORS)
     project.volumes("save", "data", tmp_path / "dump")
     copy = project.cluster.file(backup["hosts"][1], f"/var/lib/verwalter/backups/shop/data/{backup['file']}")
     assert copy.read_text() == (tmp_path / "dump").read_text() == "".join(f"{n}\n" for n in range(1, 500_001))
     project.succeed("restart", "shop/worker")
     declare("[]")
-    wait_until("an archive is copied", lambda: copied(".tar.gz"), within_s=180)
+    wait_until(lambda: copied(".tar.gz"), "an archive is copied", within_s=180, tolerate=NODE_ERRORS)
 
     project.succeed("remove", "shop")
     project.volumes("save", "data", tmp_path / "data.tar.gz", "--last-backup")

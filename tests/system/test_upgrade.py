@@ -5,10 +5,10 @@ import pytest
 from manor.demo import main
 from manor.demo.example_site import NAME, GuestBook, build_package
 from manor.demo.load_generator import SteadyLoad, read_book, sign_book
-from manor.demo.wait import wait_until
 from manor.packaging.sources import package_version
 from tests.demo.machines import machines
 from tests.system import releases
+from tests.waiting import NODE_ERRORS, wait_until
 
 
 @pytest.mark.slow
@@ -42,10 +42,10 @@ def test_rolling_upgrade_from_the_first_release(tmp_path, monkeypatch):
         with SteadyLoad(hosts, rate=20, seconds_max=1800) as load:
             site.manor("setup", f"--cluster={NAME}")
             assert versions() == {package_version()}
-            wait_until("the same containers are ready", lambda: containers() >= before, within_s=120)
+            wait_until(lambda: containers() >= before, "the same containers are ready", tolerate=NODE_ERRORS)
             site.change("2")
             site.deploy("site")  # the new lithos replaces containers that the old one started
-            wait_until("the new release serves", lambda: "2" in load.tally.versions, within_s=120)
+            wait_until(lambda: "2" in load.tally.versions, "the new release serves", tolerate=NODE_ERRORS)
         print(f"{load.tally.requests} requests, the slowest in {load.tally.slowest_s:.1f} s")
         assert load.tally.failures == []
         assert "written before the upgrade" in read_book(hosts[2])

@@ -9,13 +9,13 @@ import urllib.request
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.packaging.sources import package_version
 from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 from tests.docs.procedures import Computer
 from tests.system import releases
 from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.system, pytest.mark.timeout(1500)]
 
@@ -78,7 +78,7 @@ class Wiki:
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
             return {opener.open(url, timeout=10).read().decode() for url in urls} == {words}
 
-        wait_until(f"{words!r} on port {port}", pages, within_s=120)
+        wait_until(pages, f"{words!r} on port {port}", tolerate=NODE_ERRORS)
 
 
 @contextlib.contextmanager
@@ -148,7 +148,7 @@ def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
         (wiki.directory / "compose.yaml").write_text(COMPOSE.replace('"data:/data"', mounts))
         wiki.old_manor("deploy")
         wiki.manor("exec", "db", "sh", "-c", "echo photo > /uploads/new; echo row > /state/new")
-        wait_until("the volume of ./uploads", lambda: "wiki/uploads-" in wiki.manor("volumes"), within_s=120)
+        wait_until(lambda: "wiki/uploads-" in wiki.manor("volumes"), "the volume of ./uploads", tolerate=NODE_ERRORS)
         upgrade_without_a_restart(wiki, tmp_path, words="one\none\n")
 
         (wiki.directory / ".env").write_text("WORD=two\n")

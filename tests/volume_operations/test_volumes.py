@@ -19,7 +19,6 @@ from manor.cli.nodes import removal
 from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
-from manor.demo.wait import wait_until
 from manor.model.actions import ActionResult
 from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule
@@ -34,6 +33,7 @@ from manor.volumes.disk.volume import Volume
 from tests.client.responses import decoding, decoding_method
 from tests.provision.installed_node import installed_node
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, settle, simulate, site
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 KEY = "site/data"
@@ -154,7 +154,9 @@ def test_the_lock_of_a_killed_command_ends_with_its_session(tmp_path, is_killed)
         holder.stdout.readline()
         if is_killed:
             holder.kill()
-            wait_until("the end of its session", lambda: read_abandoned_locks(abandoned), within_s=60)
+            wait_until(
+                lambda: read_abandoned_locks(abandoned), "the end of its session", within_s=60, tolerate=NODE_ERRORS
+            )
     after(nodes.play, 0.2)
     assert bool(running(nodes.play)) == is_killed
 

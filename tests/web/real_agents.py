@@ -71,5 +71,9 @@ def one_machine(directory: Path) -> Iterator[tuple[str, str]]:
             log=directory / "verwalter.txt",
         ) as verwalter,
     ):
-        wait_until(lambda: Client(verwalter).ask("GET", "/v1/history/last").status == 200, what="the first round")
+        wait_until(
+            lambda: Client(verwalter).ask("GET", "/v1/history/last").status == 200,
+            what="the first round",
+            tolerate=OSError,
+        )
         yield cantal, verwalter

@@ -10,11 +10,11 @@ from manor.backup import restore
 from manor.backup.continuous import maintenance, moments
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.node import now_ms
-from manor.demo.wait import wait_until
 from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT
 from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_node import KEY
+from tests.waiting import NODE_ERRORS, wait_until
 
 SERVICE = """
 import sys
@@ -78,7 +78,7 @@ class Streamed(Database):
             maintenance.catch_up(self.node, "shop")
             return any(one.generation == self.generation and one.time >= now for one in self.replays())
 
-        wait_until("a stream that reaches the present", is_covered, within_s=180)
+        wait_until(is_covered, "a stream that reaches the present", within_s=180, tolerate=NODE_ERRORS)
 
     def replays(self, at=None):
         return [one for one in moments.candidates(self.listing(), at) if one.replay is not None]

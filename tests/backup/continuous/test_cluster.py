@@ -7,12 +7,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.backup.test_cluster import sftp_repository
 from tests.compose.deployment import Deployer
 from tests.compose.stand_in_images import files_layer, write_postgres
 from tests.demo.snapshot import installed_machines
 from tests.lithos.stand_ins.images import unpacked_packages
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 COMPOSE = """\
@@ -79,7 +79,7 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
         manor("setup", *cluster.names)
         manor("deploy", "--version", "v1")
         manor("backup", "enable", *sftp_repository(cluster, "node1", tmp_path), "--drill-schedule=never")
-        wait_until("both continuous backups", lambda: len(spans()) == 2, within_s=300)
+        wait_until(lambda: len(spans()) == 2, "both continuous backups", within_s=300, tolerate=NODE_ERRORS)
         assert re.findall(r"shop/(\w+): saved", manor("backup", "now")) == ["pgdata", "media"]
 
         upload(1)
@@ -117,7 +117,7 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
         def has_second_node():
             return bool(json.loads(status.read_text())["volumes"]["shop/pgdata"]["continuity"]["second_node"])
 
-        wait_until("a second node", has_second_node, within_s=180)
+        wait_until(has_second_node, "a second node", within_s=180, tolerate=NODE_ERRORS)
         cluster.run("node1", "mv", "/home/store/backups", "/home/store/away")
         in_app("psql -c \"create table last as select 'a row just before the failure'\"")
 
@@ -126,13 +126,14 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
             segments = (segment for copy in copies for segment in copy.glob("shop/pgdata/*/wal/*"))
             return any(b"a row just before the failure" in segment.read_bytes() for segment in segments)
 
-        wait_until("the second node's copy", has_last_row, within_s=60)
+        wait_until(has_last_row, "the second node's copy", within_s=60, tolerate=NODE_ERRORS)
         cluster.kill_node(node)
         cluster.run("node1", "sh", "-c", "rm -rf /home/store/backups; mv /home/store/away /home/store/backups")
         wait_until(
-            "the node's death",
             lambda: re.search(rf"{node} +dead", user.manor(project, "node", "list", status=None)),
+            "the node's death",
             within_s=180,
+            tolerate=NODE_ERRORS,
         )
         manor("backup", "restore", "shop", "--lost", "--yes")
         assert in_app("psql -Atc 'select count(*) from last'") == ["1"]

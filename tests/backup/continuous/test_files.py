@@ -15,7 +15,6 @@ from manor.backup.continuous.plan import with_later_files
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.spool import Diverged, Spool
 from manor.backup.node import now_ms
-from manor.demo.wait import wait_until
 from manor.http.errors import HttpProblem
 from manor.model.wal_copies import WalChunk
 from manor.verwalter.backup_files import read_backup_status
@@ -24,6 +23,7 @@ from manor.verwalter.wal_copies import store_chunk
 from manor.volumes.disk.volume import Volume
 from tests.backup.continuous.streamed import pin_volume, turn_on
 from tests.backup.test_node import KEY, node  # noqa: F401
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = pytest.mark.system
 SEGMENT = 1 << 22
@@ -109,7 +109,7 @@ def test_a_process_that_always_crashes_is_a_problem_until_one_has_stored(node, m
         return describe_backup_errors(read_backup_status(node.status_file), now_ms() + minutes * 60_000)
 
     def supervise_until(what, condition):
-        wait_until(what, lambda: supervisor.supervise(node) or condition(), within_s=120)
+        wait_until(lambda: supervisor.supervise(node) or condition(), what, tolerate=NODE_ERRORS)
 
     def crash(*_):
         with crashes.open("a") as file:

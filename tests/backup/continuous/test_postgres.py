@@ -12,7 +12,6 @@ from manor.backup import drill, restore
 from manor.backup.continuous import moments, replay
 from manor.backup.model import BackupFailed
 from manor.backup.node import now_ms
-from manor.demo.wait import wait_until
 from manor.kernel import process
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
@@ -21,6 +20,7 @@ from tests.backup.test_dumps import POSTGRES
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 NEWEST = pytest.param("postgres18", marks=[pytest.mark.backups, pytest.mark.skipif(not SERVERS, reason="no servers")])
@@ -140,7 +140,9 @@ def test_lost_wal_is_a_gap_that_a_new_base_closes_and_no_restore_passes(machine,
     database.start_service()
     database.wait_until_covered()
     database.kill_service()
-    wait_until("the receiver's end", lambda: not processes_named(database, "pg_receivewal"), within_s=60)
+    wait_until(
+        lambda: not processes_named(database, "pg_receivewal"), "the receiver's end", within_s=60, tolerate=NODE_ERRORS
+    )
     for _ in range(2):
         database.query(f"{FILL}; checkpoint")
     in_gap = database.moment()
@@ -191,7 +193,9 @@ def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(
     os.kill(receiver, signal.SIGSTOP)
     write(1)
     wait_until(
-        "the end of that receiver", lambda: receiver not in processes_named(database, "pg_receivewal"), within_s=120
+        lambda: receiver not in processes_named(database, "pg_receivewal"),
+        "the end of that receiver",
+        tolerate=NODE_ERRORS,
     )
     database.wait_until_covered()
 
@@ -199,17 +203,24 @@ def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(
     repository.rename(repository.with_name("away"))
     write(2)
     wait_until(
-        "the gap", lambda: "is interrupted: the repository does not exist" in (problems(database) or ""), within_s=120
+        lambda: "is interrupted: the repository does not exist" in (problems(database) or ""),
+        "the gap",
+        tolerate=NODE_ERRORS,
     )
     full.touch()
-    wait_until("an empty spool", lambda: not any(node.directory.glob(f"volumes/{KEY}/streams/*")), within_s=60)
-    wait_until("the cause", lambda: "disk is full" in (problems(database) or ""), within_s=60)
+    wait_until(
+        lambda: not any(node.directory.glob(f"volumes/{KEY}/streams/*")),
+        "an empty spool",
+        within_s=60,
+        tolerate=NODE_ERRORS,
+    )
+    wait_until(lambda: "disk is full" in (problems(database) or ""), "the cause", within_s=60, tolerate=NODE_ERRORS)
     write(3)
 
     full.unlink()
     repository.with_name("away").rename(repository)
     database.wait_until_covered()
-    wait_until("the end of the problem", lambda: problems(database) is None, within_s=60)
+    wait_until(lambda: problems(database) is None, "the end of the problem", within_s=60, tolerate=NODE_ERRORS)
     database.restore_to(None)
     assert database.rows() == [0, 1, 2, 3]
 
@@ -228,8 +239,10 @@ def test_a_database_that_cannot_stream_says_why_and_gets_increments(machine, nod
     database = Streamed(machine, node, request, f"{prefix}{POSTGRES.format(options='')}", settings)
     database.query("checkpoint")
     database.start_service("from manor.backup.continuous import increments; increments.EVERY_S = 1")
-    wait_until("the obstacle", lambda: bool(database.continuity() and database.continuity().obstacle), within_s=120)
+    wait_until(
+        lambda: bool(database.continuity() and database.continuity().obstacle), "the obstacle", tolerate=NODE_ERRORS
+    )
     assert message in database.continuity().obstacle
-    wait_until("an increment", lambda: database.listing().increments, within_s=120)
+    wait_until(lambda: database.listing().increments, "an increment", tolerate=NODE_ERRORS)
     assert database.listing().increments[0].method == "paused"
     assert problems(database) is None

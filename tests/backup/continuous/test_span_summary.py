@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from manor.backup.continuous import increments, service, span_summary
 from manor.backup.continuous.repository import list_continuous
-from manor.demo.wait import wait_until
 from tests.backup.continuous.streamed import Streamed, pin_volume, turn_on
 from tests.backup.test_methods import node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -24,7 +24,7 @@ def spans_of(node):  # noqa: F811
 def test_a_new_stream_closes_the_span_of_the_last(machine, node, request):  # noqa: F811
     database = Streamed(machine, node, request)
     database.start_service("from manor.backup.continuous import span_summary; span_summary._LISTINGS_APART_S = 0")
-    (first,) = wait_until("the first span", lambda: spans_of(node) or None, within_s=180)[0]
+    (first,) = wait_until(lambda: spans_of(node) or None, "the first span", within_s=180, tolerate=NODE_ERRORS)
     assert (first.until, first.is_wal) == (None, True)
     database.query("insert into t values (1)")
     written_at = database.moment()
@@ -32,7 +32,12 @@ def test_a_new_stream_closes_the_span_of_the_last(machine, node, request):  # no
     assert spans_of(node) == (first,)
 
     database.next_generation()
-    wait_until("the second span", lambda: [span.until for span in spans_of(node)][1:] == [None] or None, within_s=180)
+    wait_until(
+        lambda: [span.until for span in spans_of(node)][1:] == [None] or None,
+        "the second span",
+        within_s=180,
+        tolerate=NODE_ERRORS,
+    )
     closed, growing = spans_of(node)
     assert first.since == closed.since < written_at <= closed.until < growing.since
 
@@ -57,7 +62,7 @@ def test_increments_are_one_span_that_outlasts_a_restart_without_the_repository(
     running = service.Service(node)
 
     def run_until(what, condition):
-        wait_until(what, lambda: (running.tick() and condition()) or None, within_s=180)
+        wait_until(lambda: (running.tick() and condition()) or None, what, within_s=180, tolerate=NODE_ERRORS)
 
     def has_stored_a_write():
         (node.target(KEY).path / "file").write_text(str(time.time_ns()))

@@ -58,7 +58,7 @@ def alertmanager(directory):
 
     with subprocess.Popen(command, stderr=subprocess.DEVNULL) as process:
         try:
-            wait_until(lambda: down() == set())
+            wait_until(lambda: down() == set(), tolerate=OSError)
             yield f"http://{address}", down
         finally:
             process.kill()

@@ -45,28 +45,33 @@ def test_rules_reach_a_webhook_the_api_and_the_command(tmp_path, target, capsys)
         put(tmp_path / "config/rules/a.yml", RULES)
         agent.signal(signal.SIGHUP)
 
-        alert = wait_until(lambda: received("Few", "firing"))[0]
+        alert = wait_until(lambda: received("Few", "firing"), tolerate=OSError)[0]
         assert alert["labels"] == {"alertname": "Few", "job": "node"}
         assert alert["generatorURL"].startswith(f"http://{agent.address}/explore?query=job")
-        wait_until(lambda: agent.values('ALERTS{alertname="Few"}') == {"alertname=Few,alertstate=firing": 1})
+        wait_until(
+            lambda: agent.values('ALERTS{alertname="Few"}') == {"alertname=Few,alertstate=firing": 1}, tolerate=OSError
+        )
         expected = [("firing", "ok"), ("pending", "ok"), ("inactive", "err")]
         wait_until(
             lambda: (
                 expected
                 == [(r["state"], r["health"]) for r in agent.prometheus("rules", type="alert")["groups"][-1]["rules"]]
-            )
+            ),
+            tolerate=OSError,
         )
-        wait_until(lambda: main(["alerts", *url]) == 0 and "only node-1 runs node" in capsys.readouterr().out)
+        wait_until(
+            lambda: main(["alerts", *url]) == 0 and "only node-1 runs node" in capsys.readouterr().out, tolerate=OSError
+        )
 
         assert main(["alerts", "test", *url]) == 1
         output = capsys.readouterr().out
         assert "Cannot connect" in output.splitlines()[2]
         assert "secret" not in output + agent.log.read_text()
-        wait_until(lambda: received("TestAlert", "firing"))
+        wait_until(lambda: received("TestAlert", "firing"), tolerate=OSError)
 
         put(tmp_path / "config/rules/a.yml", RULES.replace("< 2", "< 0"))
         agent.signal(signal.SIGHUP)
-        wait_until(lambda: received("Few", "resolved"))
+        wait_until(lambda: received("Few", "resolved"), tolerate=OSError)
         assert agent.stop() == 0
 
 
@@ -80,14 +85,16 @@ def test_a_dead_node_is_reported_although_the_sender_dies_too(tmp_path):
         )
         with running(*agents):
             introduce(agents)
-            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
-            wait_until(lambda: agents[1].values("cantal_alerting_leader == 1") == {"instance=node-1": 1})
+            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
+            wait_until(
+                lambda: agents[1].values("cantal_alerting_leader == 1") == {"instance=node-1": 1}, tolerate=OSError
+            )
             agents[3].kill()
-            wait_until(lambda: agents[0].state_of(agents[3]) == "dead")
+            wait_until(lambda: agents[0].state_of(agents[3]) == "dead", tolerate=OSError)
             agents[0].kill()
-            wait_until(lambda: down() == {"node-1", "node-4"})
+            wait_until(lambda: down() == {"node-1", "node-4"}, tolerate=OSError)
             mail = wait_until(lambda: [m for m in mails if "node-1 is down" in m and "node-4 is down" in m])[0]
             assert mail.startswith("[FIRING:")
             assert "http://127.0.0.1:" in mail
             agents[0].start().post("/v1/join", {"address": agents[1].address})
-            wait_until(lambda: down() == {"node-4"})
+            wait_until(lambda: down() == {"node-4"}, tolerate=OSError)

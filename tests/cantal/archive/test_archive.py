@@ -278,7 +278,9 @@ def test_an_agent_remembers_last_night_by_default(tmp_path):
     flags = ("--storage-dir", str(tmp_path / "storage"))
     last_night = Agent(tmp_path, 1, WITH_CONTAINERS, *flags, behind_s=10 * 3600).start()
     try:
-        (total,) = wait_until(lambda: last_night.prometheus("query", query="node_memory_MemTotal_bytes")["result"])
+        (total,) = wait_until(
+            lambda: last_night.prometheus("query", query="node_memory_MemTotal_bytes")["result"], tolerate=OSError
+        )
     finally:
         last_night.stop()
     today = Agent(tmp_path, 1, WITH_CONTAINERS, *flags).start()

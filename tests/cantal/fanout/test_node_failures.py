@@ -30,7 +30,7 @@ def _cluster(directory: Path, *more: Agent, count: int = 3) -> list[Agent]:
 
 def _gather(agents: list[Agent]) -> None:
     introduce(agents)
-    wait_until(lambda: all(agent.sees_alive(agents) for agent in agents))
+    wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), tolerate=OSError)
 
 
 def _ask(agent: Agent, promql: str) -> tuple[dict[str, Any], list[str], float]:
@@ -62,7 +62,7 @@ def test_a_link_that_fails_in_one_direction_is_seen_from_a_third_node(tmp_path: 
             _gather(agents)
             rule = "iptables -A OUTPUT -p udp -s 127.0.0.1 -d 127.0.0.2 -j DROP"
             subprocess.run(["nsenter", f"--net={namespace}", "sh", "-c", rule], check=True)
-            wait_until(lambda: _lost_ways(agents[2]) == {("node-1", "node-2")})
+            wait_until(lambda: _lost_ways(agents[2]) == {("node-1", "node-2")}, tolerate=OSError)
             for _ in range(20):
                 assert all(peer["available"] for agent in agents for peer in agent.peers().values())
                 time.sleep(0.2)
@@ -74,7 +74,7 @@ def test_a_frozen_member_costs_one_query_three_seconds(tmp_path: Path) -> None:
     with running(*agents):
         _gather(agents)
         for _ in range(ROUNDS):
-            wait_until(lambda: len(_ask(agents[0], "node_load1")[0]) == 3)
+            wait_until(lambda: len(_ask(agents[0], "node_load1")[0]) == 3, tolerate=OSError)
             agents[1].signal(signal.SIGSTOP)
             frozen_at = time.time()
             values, warnings, first = _ask(agents[0], "node_load1")
@@ -90,7 +90,7 @@ def test_a_frozen_member_costs_one_query_three_seconds(tmp_path: Path) -> None:
 
         time.sleep(max(0.0, frozen_at + 10 - time.time()))  # part of the story: it is away for ten periods
         agents[1].signal(signal.SIGCONT)
-        wait_until(lambda: len(_ask(agents[0], "node_load1")[0]) == 3)
+        wait_until(lambda: len(_ask(agents[0], "node_load1")[0]) == 3, tolerate=OSError)
         samples = [float(at) for at, _ in _ask(agents[0], "node_load1[60s]")[0]["node-2"]]
         last, first = max(itertools.pairwise(samples), key=lambda pair: pair[1] - pair[0])
         assert first - last > 8
@@ -108,9 +108,9 @@ def test_a_series_that_ends_has_no_value_from_its_next_tick_on(tmp_path: Path) -
         agent = Agent(tmp_path, 1, namespace=namespace)
         series = 'node_network_receive_bytes_total{device="short"}'
         with running(agent):
-            wait_until(lambda: agent.values(series))
+            wait_until(lambda: agent.values(series), tolerate=OSError)
             subprocess.run([*enter, "delete", "short"], check=True)
-            wait_until(lambda: not agent.values(series))
+            wait_until(lambda: not agent.values(series), tolerate=OSError)
             samples = agent.prometheus("query", query=f"{series}[60s]")["result"][0]["values"]
             last = float(samples[-1][0])
 
@@ -119,7 +119,7 @@ def test_a_series_that_ends_has_no_value_from_its_next_tick_on(tmp_path: Path) -
                 ticks = agent.prometheus("query", query=f"{sibling}[60s]")["result"][0]["values"]
                 return next((float(at) for at, _ in ticks if float(at) > last), None)
 
-            following = wait_until(next_tick)
+            following = wait_until(next_tick, tolerate=OSError)
             assert agent.values(series, time=last)
             assert not agent.values(series, time=following)
 
@@ -137,7 +137,7 @@ def test_a_member_whose_clock_is_late_has_its_rates_like_the_others(tmp_path: Pa
             # what the question took on its way counts as difference
             return len(values) == 3 and [one and -30 <= float(one[1]) < -28 for one in differing] == [True]
 
-        wait_until(told)
+        wait_until(told, tolerate=OSError)
 
 
 @pytest.fixture
@@ -176,7 +176,7 @@ def test_expensive_queries_delay_neither_scans_nor_gossip(tmp_path: Path, expens
 
 def _skipped(agent: Agent) -> float:
     series = f'cantal_scans_skipped_total{{instance="node-{int(agent.id, 16)}"}}'
-    (count,) = wait_until(lambda: agent.values(series)).values()
+    (count,) = wait_until(lambda: agent.values(series), tolerate=OSError).values()
     return float(count)
 
 

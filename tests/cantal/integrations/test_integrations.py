@@ -103,14 +103,16 @@ def test_a_scraped_target_is_there_while_it_answers(tmp_path: Path, target: Targ
     agent = configured(tmp_path, queue__scrape=text)
     with running(agent):
         labels = f"instance=node-1,site=a,target=127.0.0.1:{port}"
-        wait_until(lambda: agent.values('up{job="queue"}') == {labels: 1.0})
+        wait_until(lambda: agent.values('up{job="queue"}') == {labels: 1.0}, tolerate=OSError)
         labels = f"exported_instance=x,instance=node-1,queue=mail,site=a,target=127.0.0.1:{port}"
-        wait_until(lambda: agent.values("jobs_total") == {labels: 7.0})
+        wait_until(lambda: agent.values("jobs_total") == {labels: 7.0}, tolerate=OSError)
         assert agent.prometheus("metadata", metric="jobs_total")["jobs_total"][0]["help"] == "Jobs."
         target.text = b"no metrics at all {"
-        wait_until(lambda: "text format" in (agent.get("/v1/status")["scrapes"][0]["last_error"] or ""))
-        wait_until(lambda: agent.values("jobs_total") == {})
-        wait_until(lambda: list(agent.values('up{job="queue"}').values()) == [0.0])
+        wait_until(
+            lambda: "text format" in (agent.get("/v1/status")["scrapes"][0]["last_error"] or ""), tolerate=OSError
+        )
+        wait_until(lambda: agent.values("jobs_total") == {}, tolerate=OSError)
+        wait_until(lambda: list(agent.values('up{job="queue"}').values()) == [0.0], tolerate=OSError)
 
 
 def test_a_bad_file_beside_a_good_one(tmp_path: Path, target: Target) -> None:
@@ -119,7 +121,7 @@ def test_a_bad_file_beside_a_good_one(tmp_path: Path, target: Target) -> None:
     expected = f"{tmp_path}/config/bad.scrape.yaml:2:11: 0 is below the minimum 0.2 (in `interval`)"
     with running(agent):
         assert agent.get("/v1/status")["config_errors"] == [expected]
-        wait_until(lambda: agent.values("depth"))
+        wait_until(lambda: agent.values("depth"), tolerate=OSError)
     command = [AGENT, "--check-config", "--config-dir", f"{tmp_path}/config"]
     checked = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (checked.returncode, checked.stdout) == (1, expected + "\n")
@@ -131,11 +133,11 @@ def test_statsd_packets_become_series(tmp_path: Path) -> None:
     with running(agent), socket.socket(type=socket.SOCK_DGRAM) as sender:
         packet = b"gunicorn.requests:1|c|@0.5\ngunicorn.workers:3|g|#site:a\ngunicorn.workers:-1|g|#site:a\nnonsense\n"
         sender.sendto(packet + b"gunicorn.request.duration:120:30|ms", ("127.0.0.1", port))
-        wait_until(lambda: agent.values("gunicorn_requests") == {"instance=node-1": 2.0})
+        wait_until(lambda: agent.values("gunicorn_requests") == {"instance=node-1": 2.0}, tolerate=OSError)
         assert agent.values("gunicorn_workers") == {"instance=node-1,site=a": 2.0}
         assert agent.values('gunicorn_request_duration_bucket{le="0.05"}') == {"instance=node-1,le=0.05": 1.0}
         assert agent.values("gunicorn_request_duration_sum") == {"instance=node-1": pytest.approx(0.15)}
-        wait_until(lambda: agent.values("cantal_statsd_bad_lines_total") == {"instance=node-1": 1.0})
+        wait_until(lambda: agent.values("cantal_statsd_bad_lines_total") == {"instance=node-1": 1.0}, tolerate=OSError)
 
 
 @pytest.mark.parametrize(
@@ -271,7 +273,7 @@ def test_a_receiver_that_fails_at_first_gets_everything_once_and_in_order(tmp_pa
     with running(agent):
         wait_until(lambda: len(target.written) > 20)
         counted = 'cantal_remote_write_samples_total{result="dropped"}'
-        wait_until(lambda: agent.values(counted) == {"file=far,instance=node-1,result=dropped": 1.0})
+        wait_until(lambda: agent.values(counted) == {"file=far,instance=node-1,result=dropped": 1.0}, tolerate=OSError)
         stored = agent.prometheus("query", query="cantal_scan_duration_seconds[5m]")["result"][0]["values"]
     samples = written(target)
     assert all(
@@ -288,7 +290,7 @@ def test_a_receiver_gets_all_but_single_processes_if_nothing_else_is_said(tmp_pa
     agent = configured(tmp_path, far__remote_write=text)
     with running(agent):
         expected = {"node_load1", "container_processes", "cantal_series"}
-        wait_until(lambda: expected <= {labels["__name__"] for labels, _, _ in written(target)})
+        wait_until(lambda: expected <= {labels["__name__"] for labels, _, _ in written(target)}, tolerate=OSError)
     assert "process_threads" not in {labels["__name__"] for labels, _, _ in written(target)}
 
 
@@ -335,6 +337,6 @@ def test_https_targets_are_verified_against_the_system_certificates(tmp_path, mo
         urls = [f"https://{host}:{server.server_address[1]}/" for host in ("127.0.0.1", "localhost")]
         agent = configured(tmp_path, a__scrape=f"targets: {urls}\ninterval: 2s\ntimeout: 1900ms\n")
         with running(agent):
-            wait_until(lambda: len(agent.values("depth")) == 1)
-            wait_until(lambda: agent.prometheus("targets")["activeTargets"][2]["health"] == "down")
+            wait_until(lambda: len(agent.values("depth")) == 1, tolerate=OSError)
+            wait_until(lambda: agent.prometheus("targets")["activeTargets"][2]["health"] == "down", tolerate=OSError)
         server.shutdown()

@@ -52,7 +52,7 @@ def test_names_labels_types_and_values_are_those_of_node_exporter() -> None:
     scanned = Scanned(ignore_interfaces=("veth.*", "lo"))
     never: dict[Sample, tuple[float, float, float]] | None = None
     try:
-        wait_until(lambda: read_exporter(port))
+        wait_until(lambda: read_exporter(port), tolerate=OSError)
         for _ in range(READINGS_MAX):
             before, types = read_exporter(port)
             found = scanned.scan(SLOW).ask('{job="node"}')
@@ -216,12 +216,12 @@ def test_a_file_system_that_hangs_is_an_error_and_stops_nobody(tmp_path: Path, m
         }
 
     monkeypatch.setattr("manor.cantal.sources.hardware.STATVFS_WITHIN_S", 600.0)
-    wait_until(lambda: errors() == {"/": 0.0})  # nobody waits for `/dead`
+    wait_until(lambda: errors() == {"/": 0.0}, tolerate=OSError)  # nobody waits for `/dead`
     monkeypatch.setattr("manor.cantal.sources.hardware.STATVFS_WITHIN_S", 0.01)
-    wait_until(lambda: errors() == {"/": 0.0, "/dead": 1.0})
+    wait_until(lambda: errors() == {"/": 0.0, "/dead": 1.0}, tolerate=OSError)
     answer.set()
     monkeypatch.setattr("manor.cantal.sources.hardware.STATVFS_WITHIN_S", 600.0)
-    wait_until(lambda: errors() == {"/": 0.0, "/dead": 0.0})
+    wait_until(lambda: errors() == {"/": 0.0, "/dead": 0.0}, tolerate=OSError)
 
 
 def test_a_pipe_among_the_text_files_is_not_waited_for(tmp_path: Path) -> None:

@@ -11,11 +11,11 @@ from unittest.mock import patch
 
 import pip
 
-from manor.demo.wait import wait_until
 from tests.compose.stand_in_images import PATH, files_layer, write_postgres, write_python
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.ports import free_port
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 HERE = Path(__file__).parent
 ORDERS = HERE.parents[2] / "examples/orders"
@@ -238,7 +238,9 @@ def docker_hub(home):
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     with subprocess.Popen(["docker-registry", "serve", config], **quiet) as process:
         try:
-            wait_until("the registry", lambda: socket.create_connection(("127.0.0.1", port)), within_s=60)[0].close()
+            wait_until(
+                lambda: socket.create_connection(("127.0.0.1", port)), "the registry", within_s=60, tolerate=NODE_ERRORS
+            ).close()
             yield address
         finally:
             process.kill()

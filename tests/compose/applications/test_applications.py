@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.compose.applications import orders
 from tests.compose.applications.images import ORDERS_IMAGES, docker_hub, publish_images
 from tests.compose.deployment import Deployer
 from tests.demo.snapshot import installed_machines
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("cluster"), pytest.mark.timeout(1500)]
 
@@ -85,7 +85,7 @@ def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     request, *_ = on_each_node = browsers(user, tmp_path)
 
     manor("deploy")
-    wait_until("the installer", lambda: "Installation" in request(site), within_s=WAIT_S)
+    wait_until(lambda: "Installation" in request(site), "the installer", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert manor("exec", "db", "mariadb", "-Ne", "select part from blog.imported").split() == ["first", "last"]
 
     nonce = install_wordpress(request, site)
@@ -104,7 +104,12 @@ def test_wordpress_keeps_its_posts_and_uploads(user, tmp_path):
     manor("deploy")
     assert [manor("exec", service, "cat", "/version") for service in ("wordpress", "db")] == ["2", "2"]
     for browser in on_each_node:
-        wait_until("the post", lambda get=browser: "Nothing was left behind." in get(post), within_s=WAIT_S)
+        wait_until(
+            lambda get=browser: "Nothing was left behind." in get(post),
+            "the post",
+            within_s=WAIT_S,
+            tolerate=NODE_ERRORS,
+        )
     uploads[upload("after.txt", "uploaded after it")] = "uploaded after it"  # the login is still valid
     assert {url: request(url) for url in uploads} == uploads
 
@@ -157,7 +162,12 @@ def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path
     with every_request_served_once(sites, "restart"):
         manor("restart", "nginx", "web", "worker")
     assert manor("logs", "web").count("Starting gunicorn") == starts + 1
-    wait_until("the worker", lambda: all(order["shipped_by"] for order in sites[0].orders()), within_s=WAIT_S)
+    wait_until(
+        lambda: all(order["shipped_by"] for order in sites[0].orders()),
+        "the worker",
+        within_s=WAIT_S,
+        tolerate=NODE_ERRORS,
+    )
 
     with every_request_served_once(sites, "crash"), orders.crashing(project):
         assert "web exited before it was ready" in manor("deploy", status=1)
@@ -166,7 +176,9 @@ def test_django_behind_nginx_serves_every_request_through_changes(user, tmp_path
     edit(project / "compose.yaml", "0.0.0.0:8000", "0.0.0.0:8001")
     error = manor("deploy", status=1)
     assert "8000" in error and "8001" in error
-    wait_until("the old release", lambda: {site.version() for site in sites} == {1}, within_s=WAIT_S)
+    wait_until(
+        lambda: {site.version() for site in sites} == {1}, "the old release", within_s=WAIT_S, tolerate=NODE_ERRORS
+    )
 
 
 def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp_path):
@@ -178,7 +190,7 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
         def is_shipped():
             return versions.items() <= {order["item"]: order["shipped_by"] for order in site.orders()}.items()
 
-        wait_until(f"the worker to ship {versions}", is_shipped, within_s=WAIT_S)
+        wait_until(is_shipped, f"the worker to ship {versions}", within_s=WAIT_S, tolerate=NODE_ERRORS)
 
     manor("deploy")
     assert {site.version() for site in sites} == {1}
@@ -191,7 +203,10 @@ def test_django_with_celery_keeps_its_rows_uploads_and_queued_messages(user, tmp
 
     unsubscribe = ("celery", "-A", "orders.tasks", "control", "--timeout", "3", "cancel_consumer", "celery")
     wait_until(
-        "the worker's reply", lambda: "OK" in manor("exec", "worker", *unsubscribe, status=None), within_s=WAIT_S
+        lambda: "OK" in manor("exec", "worker", *unsubscribe, status=None),
+        "the worker's reply",
+        within_s=WAIT_S,
+        tolerate=NODE_ERRORS,
     )
     site.order("desk")  # it stays in the queue until the next worker starts
     for old, new in NEWER_IMAGES.items():

@@ -17,9 +17,9 @@ import tarfile
 from collections import Counter, defaultdict
 from pathlib import Path
 
-from manor.demo.wait import wait_until
 from tests.compose.reference.debian_image import debian_archive
 from tests.compose.reference.scenario import HERE, TIMEOUT_S
+from tests.waiting import NODE_ERRORS, wait_until
 
 LISTINGS = HERE / "listings.json"
 LIST = ("python3", "-B", "/mounted/list.py")
@@ -73,7 +73,9 @@ def collect_listings(engine):
 
     def stored(service, name):
         words = ("exec", "-T", service, "sh", "-c", f"cat /run/{name} || true")
-        return wait_until(f"the {name} of {service}", lambda: engine.compose(*words) or None, within_s=TIMEOUT_S)[0]
+        return wait_until(
+            lambda: engine.compose(*words) or None, f"the {name} of {service}", within_s=TIMEOUT_S, tolerate=NODE_ERRORS
+        )
 
     outputs = {"root-service-tty": stored("terminal", "service")}
     for service in ("root", "user"):

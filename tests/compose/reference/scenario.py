@@ -6,7 +6,7 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from manor.demo.wait import wait_until
+from tests.waiting import NODE_ERRORS, wait_until
 
 HERE = Path(__file__).parent
 RECORDING = HERE / "docker.json"
@@ -52,7 +52,12 @@ def published_ports(cluster):
         "loopback": lambda port: cluster.connect(node, port),
         "outside": lambda port: socket.create_connection((cluster.address(node), port), 10),
     }
-    wait_until("the first port", lambda: serves_page(partial(places["loopback"], PORTS[0])), within_s=TIMEOUT_S)
+    wait_until(
+        lambda: serves_page(partial(places["loopback"], PORTS[0])),
+        "the first port",
+        within_s=TIMEOUT_S,
+        tolerate=NODE_ERRORS,
+    )
     return {f"{name}-{port}": serves_page(partial(place, port)) for name, place in places.items() for port in PORTS}
 
 
@@ -65,7 +70,9 @@ def observe(engine, project):
             runs = finished_runs(engine.logs(service))
             return {run: runs[run] for run in runs.keys() - seen} or None
 
-        runs = wait_until(f"the observations of {service} after the {step}", new_runs, within_s=TIMEOUT_S)[0]
+        runs = wait_until(
+            new_runs, f"the observations of {service} after the {step}", within_s=TIMEOUT_S, tolerate=NODE_ERRORS
+        )
         assert len(runs) == 1, f"{service} has started {len(runs)} times after the {step}"
         seen.update(runs)
         observations.update({f"{step}/{service}/{name}": value for name, value in runs.popitem()[1].items()})

@@ -17,7 +17,6 @@ from manor.compose import support
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.parser.resolve import lookup
-from manor.demo.wait import wait_until
 from tests.compose.deployment import Deployer
 from tests.compose.reference.debian_image import debian_archive
 from tests.compose.reference.listings import (
@@ -33,6 +32,7 @@ from tests.demo.snapshot import installed_machines
 from tests.docs.pages import DOCS
 from tests.vagga.conftest import own_network, users_project  # noqa: F401
 from tests.vagga.oci_images import write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 # ruff: noqa: F811
 
@@ -151,7 +151,7 @@ class TestDebianImage:
                 content = debian.compose("exec", "mail", "cat", file, status=None)
                 return all(text in content for text in texts)
 
-            wait_until(f"{texts} in {file}", has_texts, within_s=TIMEOUT_S)
+            wait_until(has_texts, f"{texts} in {file}", within_s=TIMEOUT_S, tolerate=NODE_ERRORS)
 
         debian.compose("exec", "-u", "app", "mail", "sh", "-c", "echo sent by $(id -un) | sendmail app")
         wait_for("/var/mail/app", "\nsent by app\n", "\napp became root\n")  # cron mails a job's output

@@ -5,10 +5,10 @@ import subprocess
 import pytest
 
 from manor.demo.base_image import RELEASE
-from manor.demo.wait import wait_until
 from tests.demo.machines import machines
 from tests.packaging import rust_tools
 from tests.system.test_upgrade_compose import Wiki
+from tests.waiting import NODE_ERRORS, wait_until
 
 NODE = "node1"
 REMINDER = "run `manor setup`"
@@ -62,7 +62,9 @@ def replace_package(cluster, wiki):
     assert "3.13" in shell(cluster, "/usr/lib/manor/bin/python3 --version")
     shell(cluster, "test ! -e /etc/motd.d/manor; test ! -e /usr/bin/python3.11")
     programs = "readlink /proc/[0-9]*/exe || true"
-    wait_until("all daemons use the new Python", lambda: "python3.11" not in shell(cluster, programs), within_s=120)
+    wait_until(
+        lambda: "python3.11" not in shell(cluster, programs), "all daemons use the new Python", tolerate=NODE_ERRORS
+    )
     assert "Purg manor " not in shell(cluster, "apt-get --simulate purge '?obsolete !?exact-name(manor)'")
     assert wiki.containers() == containers
     assert wiki.fetch_everywhere("http://db/words") == {"one\n" * 2}

@@ -2,8 +2,8 @@
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.storage.testbed import WAIT_S, open_testbed
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -32,7 +32,12 @@ def test_it_is_restored_into_a_new_image(bed, damage):
     for node in bed.cluster.names:
         bed.cluster.run(node, "systemctl", "start", "manor-storage")
 
-    wait_until("damage", lambda: not bed.storage().unreachable and bed.storage().volumes[0].is_damaged, within_s=WAIT_S)
+    wait_until(
+        lambda: not bed.storage().unreachable and bed.storage().volumes[0].is_damaged,
+        "damage",
+        within_s=WAIT_S,
+        tolerate=NODE_ERRORS,
+    )
     assert "manor storage abandon" in bed.manor("backup", "restore", "ledger", "--lost", "--yes", status=1)
     assert "confirm it with --yes" in bed.manor("storage", "abandon", "ledger/files", status=1)
     bed.manor("storage", "abandon", "ledger/files", "--yes")

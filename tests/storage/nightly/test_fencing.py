@@ -8,10 +8,10 @@ from functools import partial
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.model.schedule_parts import Schedule
 from tests.storage.testbed import WAIT_S
 from tests.storage.traffic import request
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -57,7 +57,7 @@ def test_a_node_that_is_cut_off_stops_serving_and_stays_fenced(bed):
     old = bed.holder()
     other = bed.others(old)[0]
     with bed.partitioned(old):
-        wait_until("the end of the old container", lambda: not bed.runs_app(old), within_s=WAIT_S)
+        wait_until(lambda: not bed.runs_app(old), "the end of the old container", within_s=WAIT_S, tolerate=NODE_ERRORS)
         with pytest.raises(OSError):
             request(bed.cluster.address(old), "GET", "/")
         bed.check(other)
@@ -73,7 +73,12 @@ def test_a_wrong_schedule_makes_no_second_writer(bed):
     old = bed.holder()
     other = bed.others(old)[0]
     with bed.partitioned(old, only=AGENTS_ONLY):
-        wait_until("a refused mapping", lambda: "map failed" in bed.storage(other).volumes[0].error, within_s=WAIT_S)
+        wait_until(
+            lambda: "map failed" in bed.storage(other).volumes[0].error,
+            "a refused mapping",
+            within_s=WAIT_S,
+            tolerate=NODE_ERRORS,
+        )
         assert list(filter(bed.runs_app, bed.cluster.names)) == [old]
         bed.check(old)
     bed.wait_until_healthy()
@@ -87,7 +92,12 @@ def test_a_node_without_its_mount_starts_no_empty_service(bed):
         with bed.powered_off(node):
             pass
         status = bed.cluster.file(node, "/run/lithos/status.json")
-        wait_until("the wait for a leader", lambda: "awaits_schedule" in status.read_text(), within_s=WAIT_S)
+        wait_until(
+            lambda: "awaits_schedule" in status.read_text(),
+            "the wait for a leader",
+            within_s=WAIT_S,
+            tolerate=NODE_ERRORS,
+        )
         assert "is not attached now" in bed.manor("node", "start-services", node, "--yes", status=1)
         assert not bed.runs_app(node)
         assert not bed.cluster.file(node, "/var/lib/manor/volumes/ledger/files").exists()
@@ -148,7 +158,7 @@ def dying_before(bed, module, line, command):
         edit_code(bed, node, module, line, stall)
         bed.cluster.run(node, "systemctl", "restart", "manor-storage")
         pool.submit(command)  # its result depends on the node that it talks to
-        wait_until("that line", bed.cluster.file(node, "/run/stalled").exists, within_s=WAIT_S)
+        wait_until(bed.cluster.file(node, "/run/stalled").exists, "that line", within_s=WAIT_S, tolerate=NODE_ERRORS)
         with bed.powered_off(node):
             edit_code(bed, node, module, stall, line)
             yield node
@@ -175,8 +185,13 @@ def test_a_node_dies_while_the_volume_switches_to_its_disk(bed, line, fails_over
         if fails_over:
             bed.check()
         else:
-            wait_until("the refusal", lambda: f"the disk of {node}" in bed.storage().volumes[0].error, within_s=WAIT_S)
-    wait_until("the conversion", lambda: not bed.storage().volumes, within_s=WAIT_S)
+            wait_until(
+                lambda: f"the disk of {node}" in bed.storage().volumes[0].error,
+                "the refusal",
+                within_s=WAIT_S,
+                tolerate=NODE_ERRORS,
+            )
+    wait_until(lambda: not bed.storage().volumes, "the conversion", within_s=WAIT_S, tolerate=NODE_ERRORS)
     bed.check()
     bed.wait_until_healthy()
     bed.deploy()
@@ -194,4 +209,4 @@ def test_without_sync_the_invariant_finds_lost_writes(bed):
 
 def test_without_an_exclusive_mapping_the_invariant_finds_two_writers(bed):
     with planted(bed, "ceph/pool", '"exclusive,noshare', '"noshare'), bed.partitioned(bed.holder(), only=AGENTS_ONLY):
-        assert wait_until("two writers", bed.traffic.forks, within_s=WAIT_S)
+        assert wait_until(bed.traffic.forks, "two writers", within_s=WAIT_S, tolerate=NODE_ERRORS)

@@ -9,12 +9,12 @@ from functools import partial
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.model.schedule_parts import Schedule
 from manor.volumes.attached import attached_path
 from tests.demo.machines import rebooting
 from tests.storage.testbed import SMALL, WAIT_S
 from tests.storage.traffic import request
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -158,7 +158,7 @@ def test_a_stale_copy_is_listed_and_can_be_loaded_or_deleted(deployed, tmp_path,
     stale.mkdir(parents=True)
     subprocess.run(["tar", "-C", stale, "-xpf", tmp_path / "files.tar.gz"], check=True)
     (stale / "precious").write_text("only here")
-    wait_until("its report", lambda: f"{node} (stale)" in bed.manor("volumes"), within_s=WAIT_S)
+    wait_until(lambda: f"{node} (stale)" in bed.manor("volumes"), "its report", within_s=WAIT_S, tolerate=NODE_ERRORS)
 
     refusal = bed.manor("volumes", "promote", "files", node, "--yes", status=1)
     bed.manor(*re.search("`manor (.*)`", refusal)[1].split())
@@ -188,10 +188,10 @@ def test_it_moves_with_a_directory_that_the_service_has_written_to(deployed, tmp
     manor("backup", "enable", "/backups/repository")
     manor("backup", "now", "site")
     with deployed.powered_off(target):
-        wait_until("its loss", lambda: "(dead)" in manor("volumes"), within_s=WAIT_S)
+        wait_until(lambda: "(dead)" in manor("volumes"), "its loss", within_s=WAIT_S, tolerate=NODE_ERRORS)
         manor("backup", "restore", "site", "--lost", "--yes")
         assert manor("exec", "app", "busybox", "cat", "/pages/upload") == "shipped"
-    wait_until("its return", lambda: "(stale)" in manor("volumes"), within_s=WAIT_S)
+    wait_until(lambda: "(stale)" in manor("volumes"), "its return", within_s=WAIT_S, tolerate=NODE_ERRORS)
     manor("down", "-v", "--yes")
     deployed.wait_until_healthy()
 
@@ -205,14 +205,14 @@ def test_a_rollback_waits_for_the_conversion_that_it_causes(bed):
 def test_a_deleted_volume_frees_its_image_and_its_successor_is_empty(deployed):
     stale = deployed.cluster.file(deployed.others(deployed.holder())[0], "/var/lib/manor/volumes/ledger/files")
     stale.mkdir(parents=True)
-    wait_until("its report", lambda: "(stale)" in deployed.manor("volumes"), within_s=WAIT_S)
+    wait_until(lambda: "(stale)" in deployed.manor("volumes"), "its report", within_s=WAIT_S, tolerate=NODE_ERRORS)
     deployed.manor("down", "-v", "--yes")
     assert not stale.exists()
     assert deployed.cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "ls") == ""
     assert deployed.storage().unused_images == {}
     leftover = "ledger+files+00000000"
     deployed.cluster.run("node1", "rbd", "--conf=/etc/manor/ceph/ceph.conf", "create", "--size=8M", leftover)
-    wait_until("its report", lambda: deployed.storage().unused_images, within_s=WAIT_S)
+    wait_until(lambda: deployed.storage().unused_images, "its report", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert f"manor storage remove {leftover}" in deployed.deploy(status=1)
     deployed.manor("storage", "remove", leftover, "--yes")
     deployed.deploy()
@@ -236,5 +236,5 @@ def test_a_backup_brings_it_back_after_the_loss_of_ceph(deployed):
     assert uploads(bed) == expected
     bed.enable()
     bed.wait_until_healthy()
-    assert wait_until("the service", lambda: uploads(bed), within_s=WAIT_S)[0] == expected
+    assert wait_until(lambda: uploads(bed), "the service", within_s=WAIT_S, tolerate=NODE_ERRORS) == expected
     assert bed.storage().volumes[0].image

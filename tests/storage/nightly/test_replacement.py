@@ -6,9 +6,9 @@ import subprocess
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.storage.nodes import loop_device, plug_in
 from tests.storage.testbed import WAIT_S, StorageBed, open_testbed
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(5400)]
 
@@ -88,7 +88,7 @@ def damage_copy(bed, node):
     def is_damaged():
         return "inconsistent" in json.loads(bed.ceph(node, "tell", group, "query"))["state"]
 
-    wait_until("the scrub", is_damaged, within_s=WAIT_S)
+    wait_until(is_damaged, "the scrub", within_s=WAIT_S, tolerate=NODE_ERRORS)
 
 
 def check_the_data_survives_on_a_new_disk_and_a_new_node_alone(bed):
@@ -132,7 +132,7 @@ def check_a_node_returns_with_a_ceph_cluster_that_was_given_up(bed, tmp_path):
 
     cluster.start_node("node3")
     bed.manor("setup", "node3")
-    wait_until("its report", lambda: "node3" in bed.storage().unreachable, within_s=WAIT_S)
+    wait_until(lambda: "node3" in bed.storage().unreachable, "its report", within_s=WAIT_S, tolerate=NODE_ERRORS)
     assert cluster.run("node3", "sh", "-c", "systemctl is-enabled manor-storage || true").strip() == "disabled"
     assert "accept this plan with --yes" in bed.manor("storage", "enable", status=1)
     assert cluster.file("node3", "/var/lib/manor-ceph").exists()

@@ -7,11 +7,11 @@ from functools import partial
 
 import pytest
 
-from manor.demo.wait import wait_until
 from tests.compose.applications.images import write_mariadb, write_wordpress
 from tests.compose.applications.test_applications import browse, checkout, edit, form, install_wordpress
 from tests.storage.nodes import loop_device, plug_in
 from tests.storage.testbed import WAIT_S, open_testbed
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -42,7 +42,9 @@ def test_it_keeps_every_post_and_upload(tmp_path):
         def browser(node):
             return partial(browse, bed.cluster.address(node), tmp_path / "cookies")
 
-        wait_until("the installer", lambda: "Installation" in browser("node1")(SITE), within_s=WAIT_S)
+        wait_until(
+            lambda: "Installation" in browser("node1")(SITE), "the installer", within_s=WAIT_S, tolerate=NODE_ERRORS
+        )
         nonce = install_wordpress(browser("node1"), SITE)
         expected = {}
 
@@ -59,11 +61,16 @@ def test_it_keeps_every_post_and_upload(tmp_path):
             bed.wait_until_healthy()
             held = [volume.name for volume in bed.storage().volumes if volume.node == node]
             request = browser(bed.others(node)[0])
-            wait_until("the site on a node that has just booted", partial(request, SITE, "-m5"), within_s=WAIT_S)
+            wait_until(
+                partial(request, SITE, "-m5"),
+                "the site on a node that has just booted",
+                within_s=WAIT_S,
+                tolerate=NODE_ERRORS,
+            )
             publish(request)
             killed_at = time.monotonic()
             with bed.powered_off(node):
-                wait_until("the site", partial(request, SITE, "-m5"), within_s=WAIT_S)
+                wait_until(partial(request, SITE, "-m5"), "the site", within_s=WAIT_S, tolerate=NODE_ERRORS)
                 publish(request)
                 print(f"{node} had {held}; a new post after {time.monotonic() - killed_at:.0f} s")
                 assert [url for url, text in expected.items() if text not in request(url)] == []

@@ -6,8 +6,8 @@ import os
 import socket
 import subprocess
 
-from manor.demo.wait import wait_until
 from tests.ports import free_port
+from tests.waiting import NODE_ERRORS, wait_until
 
 USER, PASSWORD = "me", "open sesame"
 PASSWORD_HASH = "$2b$04$lFRwNyxrWte13Q2oBZ0kw.AeBKn2CuCbens4CJyv5CeACcuAWWORS"
@@ -46,7 +46,9 @@ def private_registry(project):
     project.environ["PATH"] = f"{home}/bin{os.pathsep}{project.environment()['PATH']}"
     with subprocess.Popen(["docker-registry", "serve", home / "registry.json"], stderr=subprocess.DEVNULL) as process:
         try:
-            wait_until("the registry", lambda: socket.create_connection(("127.0.0.1", port)), within_s=60)[0].close()
+            wait_until(
+                lambda: socket.create_connection(("127.0.0.1", port)), "the registry", within_s=60, tolerate=NODE_ERRORS
+            ).close()
             push = ["skopeo", "copy", "--quiet", "--dest-tls-verify=false", f"--dest-creds={USER}:{PASSWORD}"]
             subprocess.run([*push, "oci:base", f"docker://{address}/base"], cwd=project.root, check=True)
             yield address

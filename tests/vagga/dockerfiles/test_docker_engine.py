@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.wait import wait_until
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.compose.stand_in_images import files_layer
 from tests.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
@@ -15,6 +14,7 @@ from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.moving_registry import moving_registry
 from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [
     pytest.mark.system,
@@ -81,7 +81,9 @@ def test_files_of_equal_name_size_and_time_in_two_directories_are_kept_apart(bui
 
 def test_a_base_is_built_first_and_the_tag_behind_it_is_recorded(build, project, node):
     with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
-        wait_until("the forwarded port", lambda: registry.address in run(node, "ss -ltn"), within_s=60)
+        wait_until(
+            lambda: registry.address in run(node, "ss -ltn"), "the forwarded port", within_s=60, tolerate=NODE_ERRORS
+        )
         digest = registry.push("17")
         first = {"context": "app", "text": f"FROM base\nCOPY --from={registry.image} /version /\nENV SET=first"}
         text = json.dumps("FROM first:latest\nRUN echo $SET $(cat /version) > /result")
@@ -157,7 +159,7 @@ def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, 
     (config / "cli-plugins").symlink_to(Path(engine["DOCKER_CONFIG"], "cli-plugins"))
     project.environ["DOCKER_CONFIG"] = str(config)
     with private_registry(project) as address, forwarded(node, "-R", f"{address}:{address}"):
-        wait_until("the forwarded port", lambda: address in run(node, "ss -ltn"), within_s=60)
+        wait_until(lambda: address in run(node, "ss -ltn"), "the forwarded port", within_s=60, tolerate=NODE_ERRORS)
         step = f"!Image 'docker://{address}/base'"
         assert "no basic auth credentials" in build(step, "--builder=docker", status=121)
         (config / "config.json").write_text('{"credsStore": "test"}')
@@ -172,7 +174,9 @@ def test_the_engine_pulls_with_the_login_of_a_credential_helper(build, project, 
 @pytest.mark.targets
 def test_a_pin_selects_the_recorded_image_after_its_tag_has_moved(build, project, node):
     with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
-        wait_until("the forwarded port", lambda: registry.address in run(node, "ss -ltn"), within_s=60)
+        wait_until(
+            lambda: registry.address in run(node, "ss -ltn"), "the forwarded port", within_s=60, tolerate=NODE_ERRORS
+        )
         image = {"reference": f"docker://{registry.image}"}
         digest = registry.push("17")
         build(f"!Image {json.dumps(image)}", "--builder=docker")
@@ -205,7 +209,7 @@ def test_an_ssh_key_and_an_agent_reach_the_build(build, project):
     """
     with subprocess.Popen(["ssh-agent", "-D", "-a", agent], stdout=subprocess.DEVNULL) as process:
         try:
-            wait_until("the agent", agent.exists, within_s=60)
+            wait_until(agent.exists, "the agent", within_s=60, tolerate=NODE_ERRORS)
             subprocess.run(["ssh-add", "-q", key], env={"SSH_AUTH_SOCK": str(agent)}, check=True)
             project.environ[VARIABLE] = json.dumps({"ssh": {"web/deploy": str(key), "web/default": str(agent)}})
             step = {"context": "app", "text": text, "ssh": {"deploy": "web/deploy", "default": "web/default"}}

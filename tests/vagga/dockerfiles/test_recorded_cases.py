@@ -10,7 +10,6 @@ from typing import NamedTuple
 import pytest
 
 from manor.compose.yaml_output import Tagged, dump
-from manor.demo.wait import wait_until
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
 from tests.builder import harness
 from tests.demo.docker import (
@@ -23,6 +22,7 @@ from tests.demo.docker import (
 )
 from tests.vagga.dockerfiles import cases, plain_docker
 from tests.vagga.dockerfiles.project import serve, with_archive_owners
+from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.targets, pytest.mark.timeout(900)]
 
@@ -102,7 +102,7 @@ def build(request, builder, project, tmp_path, url):
             project.environ |= variables
             address = url.removeprefix("http://")
             held.enter_context(forwarded(node, "-R", f"{address}:{address}"))
-            wait_until("the forwarded port", lambda: address in run(node, "ss -ltn"), within_s=60)
+            wait_until(lambda: address in run(node, "ss -ltn"), "the forwarded port", within_s=60, tolerate=NODE_ERRORS)
         if builder == "node":
             yield partial(build_on_node, tmp_path)
         else:

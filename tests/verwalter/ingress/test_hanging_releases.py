@@ -114,7 +114,7 @@ def record_visits(ingress):
             totals[name] = outcomes
         return all(totals[name]["hung"] >= 4 for name, site in SITES.items() if site.hangs)
 
-    wait_until(record_interval, lambda: str(totals))
+    wait_until(record_interval, lambda: str(totals), tolerate=OSError)
     return recording
 
 
@@ -124,10 +124,10 @@ def recording():
         threading.Thread(target=server.serve_forever, args=[0.05]).start()
         try:
             release(ingress, "v1")
-            wait_until(lambda: ingress.problems() == [])
+            wait_until(lambda: ingress.problems() == [], tolerate=OSError)
             for name, site in SITES.items():
                 assert {ingress.request(f"{name}.test", site.page)[0] for _ in range(BASELINE_REQUESTS)} == {200}
-                wait_until(lambda name=name: read_outcomes(ingress)[name]["ok"] == BASELINE_REQUESTS)
+                wait_until(lambda name=name: read_outcomes(ingress)[name]["ok"] == BASELINE_REQUESTS, tolerate=OSError)
             release(ingress, "v2")
             server.is_released = True
             return record_visits(ingress)

@@ -66,7 +66,7 @@ def test_http_defaults_and_metrics(ingress):
     assert json.loads(text).items() >= {"size": 3_000_000, "Host": "shop.test", "X-Forwarded-For": "127.0.0.1"}.items()
     assert [ingress.request(host)[0] for host in ("a.shop.test", "a.shop.test", "other.test")] == [200, 200, 404]
     registry, labels = CollectorRegistry(), {"role": "shop", "daemon": "web", "version": "v1"}
-    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")), tolerate=OSError)
     MultiProcessCollector(registry, str(ingress.directory))
     wait_until(lambda: registry.get_sample_value("manor_ingress_request_duration_seconds_count", labels) == 3)
     assert registry.get_sample_value("manor_ingress_requests_total", labels | {"code": "200"}) == 3
@@ -116,16 +116,16 @@ def test_only_4xx_responses_are_refusals(ingress):
     lines = [f"shop/web {status} 0.001\n" for status in (302, 400, 400, 404, 499, 500)]
     (ingress.directory / "requests").write_text("".join(lines))
     registry = CollectorRegistry()
-    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")), tolerate=OSError)
     MultiProcessCollector(registry, str(ingress.directory))
     labels = {"role": "shop", "daemon": "web"}
-    wait_until(lambda: registry.get_sample_value("manor_ingress_refusals_total", labels) == 3)
+    wait_until(lambda: registry.get_sample_value("manor_ingress_refusals_total", labels) == 3, tolerate=OSError)
 
 
 def test_a_repeated_failing_query_is_one_error_and_is_not_stored(ingress):
     assert [ingress.request("shop.test", path)[0] for path in ["/?crash=1", "/"] * 4] == [502, 200] * 4
     registry = CollectorRegistry()
-    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")))
+    wait_until(lambda: any(path.stat().st_size for path in ingress.directory.glob("histogram*")), tolerate=OSError)
     MultiProcessCollector(registry, str(ingress.directory))
 
     def counted(outcome):
