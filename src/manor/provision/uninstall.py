@@ -5,9 +5,10 @@ lithos cleans up when it stops, but not while a one-off command runs, or if it w
 
 from __future__ import annotations
 
-import time
+import contextlib
 from typing import Final
 
+from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting, poll
 from manor.kernel import cgroups, mounts
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.formats.state import RecordStore
@@ -31,9 +32,12 @@ def _kill_containers(records: RecordStore) -> None:
     for record in records.read_all()[0]:
         if record.cgroup:
             cgroups.kill_all(record.cgroup)
-    deadline = time.monotonic() + _OWNERS_FINISH_WITHIN_S
-    while records.read_all()[0] and time.monotonic() < deadline:
-        time.sleep(0.1)
+
+    def cleaned_up(_waited_s: float) -> Outcome[None]:
+        return Waiting("the containers' removal") if records.read_all()[0] else Done(None)
+
+    with contextlib.suppress(DeadlineExceeded):
+        poll(cleaned_up, within_s=_OWNERS_FINISH_WITHIN_S, every_s=0.1, say=lambda _: None)
 
 
 if __name__ == "__main__":
