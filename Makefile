@@ -8,7 +8,7 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTEST = .venv/bin/python -m pytest
 STAGES = .venv/bin/python -m tests.stages
 # A failure cancels what `make nightly` remembers of the stage. For pytest, tests/stages/results.py does that.
-OR_CANCEL_PASS = || { rm -rf .nightly/passed/make-$@; exit 1; }
+OR_CANCEL_PASS = || { scripts/run-stages --cancel .nightly "make $@"; exit 1; }
 
 .PHONY: help setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs docs-generate lock release
 setup:

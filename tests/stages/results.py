@@ -2,7 +2,7 @@
 
 import hashlib
 import os
-import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -13,6 +13,7 @@ from tests.stages.selection import keep_only, traits
 
 DIRECTORY = ".nightly"
 OLDEST = "oldest"  # in a stage's directory: a file that is as old as the stage's oldest result
+_RUN_STAGES = Path(__file__).parents[2] / "scripts/run-stages"
 
 
 def pytest_addoption(parser):
@@ -34,7 +35,7 @@ def pytest_runtest_makereport(item):
         results = item.config.option.results or item.config.rootpath / DIRECTORY
         for record in results.glob(f"*/{_record_name(item)}"):
             record.write_text("")
-            shutil.rmtree(results / "passed" / f"make-{record.parent.name}", ignore_errors=True)
+            subprocess.run([_RUN_STAGES, "--cancel", results, f"make {record.parent.name}"], check=True)
     return report
 
 
