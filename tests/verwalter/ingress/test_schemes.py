@@ -5,12 +5,15 @@ import http.server
 import ssl
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from manor.model.ingress.routes import declared_routes
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.schemes import SchemeDetector
+from manor.verwalter.ingress.tls_hops import SOCKET_PREFIX
+from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S
 from tests.verwalter.ingress.nginx import Ingress
 from tests.waiting import wait_until
 
@@ -25,9 +28,16 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(getattr(self.connection, "requested_name", "plain").encode())
 
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(body)
+
 
 @contextlib.contextmanager
-def serving(ingress, port, *, tls):
+def listening(ingress, port, *, tls):
+    """Yield a server that completes connections but reads nothing yet, as the relay of a pause does."""
     with ingress.network.call(http.server.HTTPServer, (ingress.address, port), Handler) as server:
         if tls:
             certificate = ingress.directory / "inner.crt"
@@ -38,6 +48,12 @@ def serving(ingress, port, *, tls):
             context.load_cert_chain(certificate)
             context.sni_callback = lambda connection, name, _: setattr(connection, "requested_name", name)
             server.socket = context.wrap_socket(server.socket, server_side=True)
+        yield server
+
+
+@contextlib.contextmanager
+def serving(ingress, port, *, tls):
+    with listening(ingress, port, tls=tls) as server:
         threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
         try:
             yield
@@ -45,14 +61,58 @@ def serving(ingress, port, *, tls):
             server.shutdown()
 
 
+def serve_https(ingress, instances=(), **options):
+    entry = {"domain": "shop.test", "port": 5001, "scheme": "https", **options}
+    routes = declared_routes("shop/web", {"routes": [entry]})
+    ingress.serve(routes, instance_addresses={"shop/web": [*instances, ingress.address]})
+    wait_until(lambda: ingress.problems() == [])
+
+
 @pytest.mark.parametrize("sticky", [False, True])
 def test_a_stated_scheme_serves_the_first_request(sticky):
-    entry = {"domain": "shop.test", "port": 5001, "scheme": "https", "sticky": sticky}
     with Ingress() as ingress, serving(ingress, 5001, tls=True):
-        routes = declared_routes("shop/web", {"routes": [entry]})
-        ingress.serve(routes, instance_addresses={"shop/web": [ingress.address]})
-        wait_until(lambda: ingress.problems() == [])
+        serve_https(ingress, sticky=sticky)
         assert ingress.request("shop.test") == (200, "shop.test")
+
+
+def test_a_request_waits_on_one_connection_for_as_long_as_a_pause_lasts():
+    upload = "x" * 2**20
+    with Ingress() as ingress, ThreadPoolExecutor() as visitors, listening(ingress, 5001, tls=True) as server:
+        serve_https(ingress)
+        response = visitors.submit(ingress.request, "shop.test", body=upload)
+        with pytest.raises(TimeoutError):
+            response.result(RETRY_WITHIN_S + 3)
+        server.handle_request()
+        assert response.result() == (200, upload)
+
+
+def test_it_waits_neither_for_a_stopped_service_nor_beyond_the_routes_timeout():
+    with Ingress() as ingress:
+        serve_https(ingress, timeout=1)
+        assert ingress.request("shop.test")[0] == 503
+        with listening(ingress, 5001, tls=True):
+            assert ingress.request("shop.test")[0] == 503
+
+
+def test_it_leaves_a_dead_node_for_another_instance_and_sticks_to_that():
+    dead = "127.0.0.3"
+    rules = f"table ip test {{ chain input {{ type filter hook input priority 0; ip daddr {dead} drop; }}; }}"
+    with Ingress() as ingress, serving(ingress, 5001, tls=True), ingress.network.socket() as visitor:
+        ingress.network.call(subprocess.run, ["nft", rules], check=True)
+        serve_https(ingress, [dead], sticky={"name": "instance"})
+        visitor.connect(("127.0.0.1", 80))
+        visitor.sendall(b"GET / HTTP/1.0\r\nHost: shop.test\r\nCookie: instance=0\r\n\r\n")
+        response = visitor.recv(4096)
+        assert response.startswith(b"HTTP/1.1 200")
+        assert b"Set-Cookie: instance=1;" in response
+
+
+def test_the_socket_of_a_killed_nginx_prevents_neither_a_start_nor_a_reload():
+    with Ingress() as ingress, serving(ingress, 5001, tls=True):
+        (ingress.directory / f"{SOCKET_PREFIX}{ingress.address}:5001").touch()
+        serve_https(ingress)
+        serve_https(ingress, domain="blog.test")
+        wait_until(lambda: ingress.request("blog.test") == (200, "blog.test"))
 
 
 def test_a_customary_port_is_detected_without_a_request_and_again_for_each_release():

@@ -69,7 +69,7 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
         directives = [
             *_path_checks(options, is_guarded=is_guarded),
             *_access(options),
-            *_limits(options),
+            *_limits(options, is_tls=route.scheme == "https"),
             *_response_headers(options),
             *([_GZIP] if options.compress else ()),
             f"error_page 502 = @refused{index}; error_page 504 = @silent{index};",
@@ -140,7 +140,11 @@ def _file_name(text: str) -> str:
     return FILE_PREFIX + hashlib.sha256(text.encode()).hexdigest()
 
 
-def _limits(options: RouteOptions) -> Iterator[str]:
+def _limits(options: RouteOptions, *, is_tls: bool) -> Iterator[str]:
+    if is_tls:
+        # The handshake may take as long as a response. `tls_hops.py` limits the time to connect.
+        timeout = "24h" if options.timeout is None else f"{round(options.timeout * 1000)}ms"
+        yield f"proxy_connect_timeout {timeout}; grpc_connect_timeout {timeout};"
     if options.max_body_size is not None:
         yield f"client_max_body_size {options.max_body_size};"
     if options.timeout is not None:

@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -56,6 +57,7 @@ from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.probes import Prober
 from manor.verwalter.ingress.schemes import SchemeDetector
 from manor.verwalter.ingress.stored_plan import decode_plan
+from manor.verwalter.ingress.tls_hops import SOCKET_PREFIX
 
 NGINX: Final = Path("/usr/sbin/nginx")
 POLL_INTERVAL_S: Final = 0.25
@@ -260,10 +262,11 @@ class Nginx:
             write_whole(self._directory / name, text.encode(), mode=0o600)
             if os.geteuid() == 0:  # nginx then runs its workers as nobody
                 shutil.chown(self._directory / name, "nobody")
-        config = render(plan, available, files)
+        config_of = partial(render, available=available, certificate_files=files, prefix=self._directory)
+        config = config_of(plan)
         if config != self._config and (rejection := self._rejection(config)):
-            roles = rejected_roles(plan, lambda trial: not self._rejection(render(trial, available, files)))
-            config = render(without_roles(plan, roles), available, files)
+            roles = rejected_roles(plan, lambda trial: not self._rejection(config_of(trial)))
+            config = config_of(without_roles(plan, roles))
             if not roles or self._rejection(config):
                 return [IngressFault(f"nginx rejects its configuration: {rejection}")]
             text = f"nginx rejects the routes of {', '.join(roles)}, which are not served: {rejection}"
@@ -323,7 +326,8 @@ class Nginx:
         if self._master is not None:
             self.is_reloaded = self._reload(self._master)
             return
-        (self._directory / "nginx.pid").unlink(missing_ok=True)
+        for leftover in [self._directory / "nginx.pid", *self._directory.glob(f"{SOCKET_PREFIX}*")]:
+            leftover.unlink(missing_ok=True)
         self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), {}))
         while not self.has_exited and self._read_pid() is None:  # until then, SIGHUP would kill it
             time.sleep(0.01)

@@ -9,16 +9,17 @@ from typing import Final
 from manor.model.ingress.failures import Cause
 from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.verwalter.ingress.sticky import cookie_variables, instance_servers
+from manor.verwalter.ingress.tls_hops import TlsHops
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 RETRY_WITHIN_S: Final = 10
 # Reused connections end well within the drain delay, and before a server's own idle timeout.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
-# The timeout includes the handshake. nginx verifies no certificate.
+# nginx verifies no certificate.
 _TLS: Final = " ".join(
     f"{module}_{directive};"
     for module in ("proxy", "grpc")
-    for directive in ("ssl_protocols TLSv1.2 TLSv1.3", "ssl_server_name on", "ssl_name $host", "connect_timeout 3s")
+    for directive in ("ssl_protocols TLSv1.2 TLSv1.3", "ssl_server_name on", "ssl_name $host")
 )
 _HEADERS: Final = {
     "Host": "$host_header",
@@ -86,7 +87,13 @@ def _upstream(name: str, listed: str) -> Iterator[str]:
 class Upstreams:
     """Hands out directives for `location` blocks, and remembers what the `http` block must define for them."""
 
-    def __init__(self, addresses: Mapping[str, str], instance_addresses: Mapping[str, Sequence[str]] = {}) -> None:
+    def __init__(
+        self,
+        addresses: Mapping[str, str],
+        instance_addresses: Mapping[str, Sequence[str]] = {},
+        hops: TlsHops | None = None,
+    ) -> None:
+        self._hops = hops
         self._addresses = addresses
         self._instance_addresses = instance_addresses
         self._upstreams: dict[tuple[str, int, str | None], str] = {}
@@ -133,20 +140,23 @@ class Upstreams:
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""
         yield _VARIABLES + _FAILURE + _set_headers({})
-        for (service, port, _), name in self._upstreams.items():
-            yield from _upstream(name, servers(self._addresses[service], port))
+        for (service, port, tls_domain), name in self._upstreams.items():
+            yield from _upstream(name, servers(self._via_hop(self._addresses[service], port, tls_domain), port))
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"
+
+    def _via_hop(self, virtual_ip: str, port: int, tls_domain: str | None) -> str:
+        return self._hops.address(virtual_ip, port) if self._hops and tls_domain else virtual_ip
 
     def _sticky_definitions(self) -> Iterator[str]:
         if self._cookies:
             yield "variables_hash_max_size 16384; variables_hash_bucket_size 128;"
         for (service, cookie), variable in self._cookies.items():
             yield from cookie_variables(variable, service, cookie, self._instance_addresses[service])
-        for (service, port, _), name in self._sticky_upstreams.items():
-            addresses = self._instance_addresses[service]
-            last_resort = servers(self._addresses[service], port, is_backup=True)
+        for (service, port, tls_domain), name in self._sticky_upstreams.items():
+            addresses = [self._via_hop(address, port, tls_domain) for address in self._instance_addresses[service]]
+            last_resort = servers(self._via_hop(self._addresses[service], port, tls_domain), port, is_backup=True)
             yield from _upstream(f"{name}-new", instance_servers(addresses, port, None) + last_resort)
             for position in range(len(addresses)):
                 yield from _upstream(f"{name}-{position}", instance_servers(addresses, port, position) + last_resort)
