@@ -1,9 +1,13 @@
 """Which connections hold up the stop signal of a retiring instance."""
 
+from types import SimpleNamespace
+
 import pytest
 
+from manor.kernel import process
 from manor.kernel.tcp_diagnostics import TcpSocket
-from manor.lithos.network.last_requests import Traffic, is_awaited, is_in_progress
+from manor.lithos.formats.state import Drain
+from manor.lithos.network.last_requests import LastRequests, Traffic, is_awaited, is_in_progress
 from manor.lithos.network.streams import Stream
 
 KINDS = {
@@ -62,3 +66,17 @@ def test_a_request_after_the_end_of_events_is_no_stream_but_a_message_on_a_webso
     assert events.is_still_on(connection(10, 1), now=100)
     assert not events.is_still_on(connection(9, 1), now=100)
     assert websocket.is_still_on(connection(1, 2), now=100)
+
+
+@pytest.mark.parametrize(
+    ("is_stream", "age_s", "is_awaited_now"), [(False, 29, True), (False, 31, False), (True, 1, True), (True, 2, False)]
+)
+def test_a_request_gets_30_s_and_a_stream_2_s(monkeypatch, is_stream, age_s, is_awaited_now):
+    seen = connection(age_s, age_s, id=bytes(48))
+    streams = {seen.id.hex(): Stream(began_at=0, is_upgrade=True)} if is_stream else {}
+    monkeypatch.setattr(process, "boottime", lambda: age_s)
+    monkeypatch.setattr(LastRequests, "_connections", lambda _: [seen])
+    monkeypatch.setattr(LastRequests, "_streams", lambda _: streams)
+    record = SimpleNamespace(closed_at=None, kill_timeout=10)
+    _, requests = LastRequests(record, Drain(since=0, request_ports=(80,))).survey((), overlaps=True)
+    assert bool(requests) == is_awaited_now
