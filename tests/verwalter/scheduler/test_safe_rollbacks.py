@@ -41,6 +41,15 @@ HANGING = {"state": "starting", "open_ports": {}}
 AT_LOCALHOST = {"state": "starting", "open_ports": {"loopback": [8000]}}
 CRASHED = {"state": "waiting", "crashed_after_ms": 3_000, "exit_status": 3}
 MIGRATED = {"schemas": {"db": "second"}}
+REWRITTEN = {"rewritten": "a file was rewritten"}
+UNREADABLE = {"schemas": {}, "unobserved": "db is overloaded"}
+MIGRATING = {"schemas": {}, "unobserved": "db is migrating", "work": "db is migrating"}
+# Nothing in its declaration says that an update of web may change the data.
+STATELESS_WEB = SHOP | {
+    "daemons": SHOP["daemons"] | {"web": WEB | {"named_volumes": []}},
+    "commands": {},
+    "role": {"daemons": SHOP["role"]["daemons"]},
+}
 
 
 class Shop(WatchedProject):
@@ -153,7 +162,7 @@ OBSTACLES = [
         {},
         "the schema or migration history of uploads/new.db has changed",
     ),
-    ({"rewritten": "a file was rewritten"}, {}, "a file was rewritten"),
+    (REWRITTEN, {}, "a file was rewritten"),
     ({"schemas": {}, "unobserved": "db has no client"}, {}, "db has no client"),
     ({"file_doubt": "it holds another store"}, {}, "it holds another store"),
     (None, {}, "did not observe the data in time"),
@@ -273,13 +282,40 @@ def test_a_schema_that_changes_late_in_the_watch_counts():
 
 @pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v2"), ({"unobserved": "db has no client"}, "v1")])
 def test_a_release_that_declares_no_migration_is_kept_only_if_one_was_seen(seen, version):
-    first = copy.deepcopy(SHOP) | {"commands": {}}
-    del first["role"]["commands"], first["daemons"]["web"]["named_volumes"]
-    shop = Shop(first, failing={"web.v2": 0.5})
+    shop = Shop(STATELESS_WEB, failing={"web.v2": 0.5})
     shop.deploy_web()
     shop.run_until("web.v2")
     shop.data = seen
     assert shop.run(60) == version
+
+
+def test_a_migration_still_counts_when_its_database_can_no_longer_be_read():
+    shop = Shop(STATELESS_WEB)
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data = MIGRATED
+    assert (shop.run(40), shop.verdict.only_reports) == ("v2", True)
+    shop.data = UNREADABLE
+    shop.failing = {"web.v2": 1}
+    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema or migration history of db has changed")
+
+
+@pytest.mark.parametrize(
+    ("first", "afterwards", "outcome"),
+    [(SHOP, {}, "rolled back"), (STATELESS_WEB, MIGRATED, "worse"), (SHOP, MIGRATING, "worse")],
+    ids=["it changes nothing", "it is a migration", "it does not end"],
+)
+def test_the_verdict_waits_for_the_result_of_work_on_the_data(first, afterwards, outcome):
+    shop = Shop(first)
+    shop.deploy_web()
+    shop.run(40)
+    unchanged = shop.data
+    shop.data = MIGRATING
+    shop.failing = {"web.v2": 1}
+    assert any(shop.state.data_check.latest.work for _ in shop.play.rounds(1))
+    shop.data = unchanged | afterwards
+    shop.run(40)
+    assert shop.verdict.outcome == outcome
 
 
 @pytest.mark.parametrize("case", ["database changed", "no database", "old node", "no baseline", "old leader"])
@@ -358,7 +394,7 @@ def test_a_release_is_not_rolled_back_across_the_migration_of_the_one_before():
     )
 
 
-@pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v3"), ({}, "v1")])
+@pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v3"), (REWRITTEN, "v3"), ({}, "v1")])
 def test_a_release_is_not_rolled_back_across_the_migration_of_a_failed_update(seen, version):
     shop = Shop(failing={"web.v3": 0.5})
     shop.reported["web.v2"] = CRASHED
@@ -366,6 +402,8 @@ def test_a_release_is_not_rolled_back_across_the_migration_of_a_failed_update(se
     shop.run_until("web.v2")
     shop.data |= seen
     assert shop.run(60) == "v1"
+    # The next update lists the files again.
+    shop.data.pop("rewritten", None)
     shop.deploy_web("v3")
     assert shop.run(90) == version
 

@@ -47,6 +47,11 @@ def remaining_risk(risk: str | None, assessment: Assessment) -> str | None:
     return risk and f"{risk}, and {assessment.reason}"
 
 
+def expected_risk(risk: str | None, assessment: Assessment) -> str | None:
+    """Return what is already known to speak against a later rollback. A verdict waits for work on the data to end."""
+    return None if assessment.safety is Safety.BUSY else remaining_risk(risk, assessment)
+
+
 def why_only_reported(role: RoleRound, settings: UpdateWatch, risk: str | None) -> str | None:
     """Return why the rollback of a worse release is left to an operator, or None if it is automatic."""
     if settings.action == "alert":

@@ -18,7 +18,6 @@ from manor.model.rules.rollback_safety import (
     Assessment,
     Safety,
     assess,
-    describe_schema_change,
     find_doubt,
     update_commands,
     written_volumes,
@@ -116,21 +115,20 @@ def _begin(role: RoleRound, update: Update) -> None:
     state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
     release = role.versions.usable.get(state.slots[update.target].version)
     is_compose = release is not None and release.project is not None
+    previous = state.data_check or DataCheck()
+    check = DataCheck(update=update.id, count=previous.count, latest=previous.latest)
     has_started = bool(update.goals or update.step or update.run)
     if not is_compose or not _volume_hosts(role) or has_started or update.rollback:
         _add_findings(role, doubt="the data was not observed during an update")
-        state.data_check = DataCheck(update=update.id) if state.left_data else None
+        state.data_check = check if state.left_data else None
         return
     daemons = role.changed_daemons(update.target)
     job_volumes = {name for job in update_commands(role) for name in written_volumes(role, update.target, job)}
-    state.data_check = DataCheck(
-        update=update.id,
-        count=0 if state.data_check is None else state.data_check.count,
-        entries={
-            role.entry(name, update.target): tuple(written_volumes(role, update.target, name)) for name in daemons
-        },
-        job_volumes=tuple(sorted(job_volumes)),
-    )
+    check.entries = {
+        role.entry(name, update.target): tuple(written_volumes(role, update.target, name)) for name in daemons
+    }
+    check.job_volumes = tuple(sorted(job_volumes))
+    state.data_check = check
     request_observation(role, is_baseline=True)
 
 
@@ -144,11 +142,13 @@ def _collect(role: RoleRound) -> None:
     if observation is None:
         role.wake(check.requested_ts + _RESPONSE_WITHIN_MS)
         return
+    # A migration that was seen still counts while its database cannot be read.
+    last_known = check.latest.schemas if observation.unobserved else {}
+    check.latest = replace(observation, schemas=last_known | observation.schemas)
     update = state.update
     if check.pending == check.baseline and update is not None and update.id == check.update:
-        left = state.left_data.get(state.version)
         # A release that was restored after a migration is not known to work with it, so its first record stays.
-        if left is None or not describe_schema_change(left, observation):
+        if assess_last(role, state.version).safety is not Safety.MIGRATED:
             state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
         _add_findings(role, doubt=find_doubt(role, update, observation))
     _add_findings(role, rewritten=observation.rewritten)
@@ -156,7 +156,6 @@ def _collect(role: RoleRound) -> None:
         _add_findings(role, doubt=observation.file_doubt)
         check.baseline = ""
     check.pending = ""
-    check.latest = observation
     check.observed_ts = role.now
 
 

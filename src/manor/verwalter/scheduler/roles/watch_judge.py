@@ -19,7 +19,7 @@ from manor.model.rules.rollback_safety import Assessment, Safety
 from manor.model.rules.starts import reported_instances
 from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
-from manor.verwalter.scheduler.roles.data_checks import assess_last, assess_now
+from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
 from manor.verwalter.scheduler.roles.update_health import why_unhealthy
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
@@ -29,6 +29,20 @@ _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
 # A release may take this long over its first requests without counting as hung, or as serving nobody.
 _WARM_UP_MS: Final = 30_000
+# Only the end of work on the data shows whether it was a migration. A verdict waits this long for that.
+_WORK_AWAITED_MS: Final = 30_000
+
+
+class _Measurement(NamedTuple):
+    """The release's counts in one round, by service. It is empty if metrics are missing."""
+
+    # For the services that the release can affect.
+    evidence: Sequence[Evidence] = ()
+    since_suspicion: Mapping[str, Counts] = {}
+    after_update: Mapping[str, Counts] = {}
+
+    # A service in use now gives only 4xx responses. A new login does that too, so it rolls nothing back.
+    refuses: bool = False
 
 
 class _Finding(NamedTuple):
@@ -43,38 +57,29 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if watch is None or watch.verdict.outcome != "watching":
         return
     watch.changed_behind = _changed_behind(role, watch)
-    assessment = assess_last(role, watch.fallback.version)
-    if assessment.safety is Safety.BUSY:
-        # The work of a start will have ended by the time of a verdict, which observes the data again.
-        assessment = assessment._replace(safety=Safety.SAFE)
-    only_reports = _why_only_reported(role, watch, watch.fallback, assessment) is not None
-    watch.verdict = replace(watch.verdict, only_reports=only_reports)
+    risk = watch_policy.expected_risk(watch.fallback.risk, assess_last(role, watch.fallback.version))
+    watch.verdict = replace(watch.verdict, only_reports=_why_only_reported(role, watch, risk) is not None)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(role, watch.baseline)
     reachable = watch_pauses.reachable_roles(role, roles)
-    evidence = None
+    measured = _Measurement()
     if watch_pauses.has_all_reports(role, reachable):
         pause = watch_pauses.pause_or_resume(role, watch, reachable, died)
         watch.verdict = replace(watch.verdict, reason=pause)
-        evidence = gather_evidence(role, watch)
-    if evidence is not None and (finding := _confirmed_finding(role, watch, evidence)):
+        measured = _measure(role, watch)
+    evidence = measured.evidence
+    if evidence and (finding := _confirmed_finding(role, watch, measured)):
         _react(role, watch, finding, evidence)
         return
     if evidence and role.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
         watch.verdict = replace(watch.verdict, evidence=_shown(evidence))
         watch.noted_ts = role.now
-    _end_if_due(role, watch, evidence)
+    _end_if_due(role, watch, measured)
 
 
 def gather_evidence(role: RoleRound, watch: Watch) -> list[Evidence] | None:
     """Return evidence about the services that the release can affect; None if metrics are missing."""
-    old = watch.baseline.counts
-    new = watch_queries.current_counts(role, watch)
-    if old is None or new is None:
-        return None
-    new = _count_repeats(role, watch, new)
-    affected = filter(new.__contains__, watch_pauses.affected_daemons(role, watch.changed))
-    return [Evidence(service=name, old=old.get(name, Counts()), new=new[name]) for name in affected] or None
+    return list(_measure(role, watch).evidence) or None
 
 
 def why_undecided(role: RoleRound) -> str | None:
@@ -82,10 +87,10 @@ def why_undecided(role: RoleRound) -> str | None:
     watch = role.state.watch
     if watch is None or watch.verdict.outcome != "watching" or watch.verdict.version != role.incoming_version:
         return None
-    evidence = gather_evidence(role, watch)
-    if evidence is None:
+    measured = _measure(role, watch)
+    if not measured.evidence:
         return watch.verdict.reason or "metrics are missing"
-    looks_worse = any(_findings(role, watch, evidence)) or any(map(rule.has_more_abandoned, evidence))
+    looks_worse = any(_findings(role, watch, measured)) or any(map(rule.has_more_abandoned, measured.evidence))
     return "the release looks worse" if looks_worse else None
 
 
@@ -100,24 +105,37 @@ def conclude(
     role.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
 
 
-def _stopped_serving(role: RoleRound, watch: Watch) -> set[str]:
-    return {
-        daemon
-        for daemon, counts in watch_queries.counts_after_update(role, watch).items()
-        if rule.has_stopped_serving(watch.baseline.just_before.get(daemon, Counts()), counts)
-    }
+def _measure(role: RoleRound, watch: Watch) -> _Measurement:
+    """Read the counts. The repeats of a service that has stopped serving become errors.
 
-
-def _count_repeats(role: RoleRound, watch: Watch, counts: dict[str, Counts]) -> dict[str, Counts]:
-    """Turn repeats into errors for the services that have stopped serving.
-
-    An ingress that has restarted takes every failing page for one that never worked.
+    An ingress cannot do that itself. After a restart it does not know whether a failing page ever worked, and it never
+    knows whom the other nodes serve.
     """
-    since = watch_queries.after_update_ts(watch)
-    if since is None or role.now - since < _WARM_UP_MS:
-        return counts
-    stopped = _stopped_serving(role, watch) & counts.keys()
-    return counts | {daemon: counts[daemon].with_repeats_as_errors() for daemon in stopped}
+    old = watch.baseline.counts
+    new = watch_queries.current_counts(role, watch)
+    if old is None or new is None:
+        return _Measurement()
+    affected = [daemon for daemon in watch_pauses.affected_daemons(role, watch.changed) if daemon in new]
+    since_suspicion = watch_queries.counts_since_suspicion(role, watch)
+    after_update = watch_queries.counts_after_update(role, watch)
+    stopped = {
+        daemon
+        for daemon in after_update.keys() & affected
+        if rule.has_stopped_serving(watch.baseline.just_before.get(daemon, Counts()), after_update[daemon])
+    }
+    if _is_warm(role, watch_queries.after_update_ts(watch)):
+        for counts in (new, since_suspicion):
+            counts.update({daemon: counts[daemon].with_repeats_as_errors() for daemon in stopped & counts.keys()})
+    return _Measurement(
+        evidence=[Evidence(service=daemon, old=old.get(daemon, Counts()), new=new[daemon]) for daemon in affected],
+        since_suspicion=since_suspicion,
+        after_update=after_update,
+        refuses=any(after_update[daemon].refusals >= rule.ERRORS_MIN for daemon in stopped),
+    )
+
+
+def _is_warm(role: RoleRound, since: int | None) -> bool:
+    return since is not None and role.now - since >= _WARM_UP_MS
 
 
 def _changed_behind(role: RoleRound, watch: Watch) -> dict[str, list[str]]:
@@ -130,14 +148,16 @@ def _changed_behind(role: RoleRound, watch: Watch) -> dict[str, list[str]]:
 
 
 def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
-    return sorted(evidence, key=lambda one: (not rule.is_doubtful(one), not one.new.requests))[:_EVIDENCE_MAX]
+    ranked = sorted(evidence, key=lambda compared: (not rule.is_doubtful(compared), not compared.new.requests))
+    return ranked[:_EVIDENCE_MAX]
 
 
-def _confirmed_finding(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> _Finding | None:
-    findings = list(_findings(role, watch, evidence))
+def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) -> _Finding | None:
+    findings = list(_findings(role, watch, measured))
+    exhausts_memory = any(evidence.new.oom_kills >= rule.CRASHES_MIN for evidence in measured.evidence)
     if not findings:
         watch.suspected_ts = None
-    elif _fails_elsewhere(role, watch) and not any(one.new.oom_kills >= rule.CRASHES_MIN for one in evidence):
+    elif _fails_elsewhere(role, watch) and not exhausts_memory:
         watch_pauses.interrupt(watch)
         watch.doubt = "services that it did not change failed too"
     elif watch.suspected_ts is None:
@@ -151,29 +171,29 @@ def _confirmed_finding(role: RoleRound, watch: Watch, evidence: Sequence[Evidenc
     return None
 
 
-def _findings(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> Iterator[_Finding]:
+def _findings(role: RoleRound, watch: Watch, measured: _Measurement) -> Iterator[_Finding]:
     waited_ms = role.now - (watch.suspected_ts or role.now)
     by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
-    later = _count_repeats(role, watch, watch_queries.counts_since_suspicion(role, watch))
     exposure = _exposure(role)
-    for one in evidence:
-        if reason := _judge_crashes(role, watch, one):
-            yield _Finding(one.service, reason, by_time)
-        if reason := rule.judge_errors(one, watch.baseline.just_before.get(one.service, Counts()), exposure):
-            standing = rule.review_errors(one.old, later.get(one.service, Counts()), waited_ms, exposure)
-            yield _Finding(one.service, reason, standing)
-        if _has_hung(role, watch, one):
-            still_hangs = one.service in watch_queries.hanging_daemons(role, watch.suspected_ts, [HUNG])
+    for evidence in measured.evidence:
+        service = evidence.service
+        if reason := _judge_crashes(role, watch, evidence):
+            yield _Finding(service, reason, by_time)
+        if reason := rule.judge_errors(evidence, watch.baseline.just_before.get(service, Counts()), exposure):
+            later = measured.since_suspicion.get(service, Counts())
+            yield _Finding(service, reason, rule.review_errors(evidence.old, later, waited_ms, exposure))
+        if _has_hung(role, watch, evidence):
+            still_hangs = service in watch_queries.hanging_daemons(role, watch.suspected_ts, [HUNG])
             recovery: rule.Standing = "dismissed" if waited_ms >= rule.DISMISS_AFTER_MS else "open"
-            reason = f"{one.service} hangs: a page that used to be fast has not responded since the release"
-            yield _Finding(one.service, reason, by_time if still_hangs else recovery)
+            reason = f"{service} hangs: a page that used to be fast has not responded since the release"
+            yield _Finding(service, reason, by_time if still_hangs else recovery)
     if role.state.update is None and (reason := why_unhealthy(role)):
         yield _Finding(None, reason, by_time)
 
 
 def _has_hung(role: RoleRound, watch: Watch, evidence: Evidence) -> bool:
     """Return whether an ingress blames the release for a hang, and the old release was seen to respond."""
-    if watch.requests_ts is None or role.now - watch.requests_ts < _WARM_UP_MS:
+    if not _is_warm(role, watch.requests_ts):
         return False
     hung = watch_queries.hanging_daemons(role, watch.requests_ts, [HUNG])
     return evidence.service in hung and evidence.old.successes > 0
@@ -217,7 +237,7 @@ def _fails_elsewhere(role: RoleRound, watch: Watch) -> bool:
 def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
     is_own = finding.service in (None, *watch_pauses.affected_daemons(role, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
-    assessment = (assess_now if watch.settings.action == "auto" else assess_last)(role, fallback.version)
+    assessment = _assess_data(role, watch, fallback)
     if assessment is None:
         return
     obstacle = _obstacle(role, watch, fallback, assessment)
@@ -239,17 +259,28 @@ def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
         rollback.pause_update(role, finding.reason)
 
 
+def _assess_data(role: RoleRound, watch: Watch, fallback: Fallback) -> Assessment | None:
+    """Return whether the fallback can read the data, or None while that is being found out."""
+    if watch.settings.action != "auto":
+        return assess_last(role, fallback.version)
+    assessment = assess_now(role, fallback.version)
+    is_busy = assessment is not None and assessment.safety is Safety.BUSY
+    if is_busy and role.now < (watch.suspected_ts or 0) + _WORK_AWAITED_MS:
+        role.wake(role.now + FRESH_MS)
+        return None
+    return assessment
+
+
 def _obstacle(role: RoleRound, watch: Watch, fallback: Fallback, assessment: Assessment) -> str | None:
     """Return why the release is not rolled back."""
     if role.state.update is None and not rollback.can_return_to(role, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
     if obstacle := rollback.volume_obstacle(role, fallback.version):
         return obstacle
-    return _why_only_reported(role, watch, fallback, assessment)
+    return _why_only_reported(role, watch, watch_policy.remaining_risk(fallback.risk, assessment))
 
 
-def _why_only_reported(role: RoleRound, watch: Watch, fallback: Fallback, assessment: Assessment) -> str | None:
-    risk = watch_policy.remaining_risk(fallback.risk, assessment)
+def _why_only_reported(role: RoleRound, watch: Watch, risk: str | None) -> str | None:
     linked = [partner.name for partner in role.partners if partner.state.version == watch.verdict.version]
     if linked and risk is None:
         risk = f"{linked[0]} would be rolled back with it"
@@ -267,60 +298,53 @@ def _new_restart_loops(role: RoleRound, watch: Watch) -> Iterator[str]:
             yield daemon
 
 
-def _end_if_due(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> None:
+def _end_if_due(role: RoleRound, watch: Watch, measured: _Measurement) -> None:
+    evidence = measured.evidence
     until = watch.verdict.until
     if until is None:
         return
-    is_unmeasured = evidence is None and watch.verdict.reason is None
+    is_unmeasured = not evidence and watch.verdict.reason is None
     if is_unmeasured:
         until += _METRICS_AWAITED_MS
-    elif evidence is None or watch.suspected_ts is not None:
+    elif not evidence or watch.suspected_ts is not None:
         suspected_at = max(until, watch.suspected_ts or 0)
         overtime_begins_at = min(suspected_at, until + _METRICS_AWAITED_MS)
         until = overtime_begins_at + _OVERTIME_MS
     role.wake(until)
     if role.now < until:
         return
-    doubt = _find_doubt(role, watch, evidence)
-    refuses = _refuses_visitors(role, watch)
-    hangs = any(map(rule.has_more_abandoned, evidence or ()))
-    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs, refuses=refuses)
+    doubt = _find_doubt(role, watch, measured)
+    hangs = any(map(rule.has_more_abandoned, evidence))
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs, refuses=measured.refuses)
     conclude(role, watch, "inconclusive" if doubt else "passed", doubt, evidence)
 
 
-def _refuses_visitors(role: RoleRound, watch: Watch) -> bool:
-    """Return whether a service in use now only refuses. A new login does that too, so it rolls nothing back."""
-    counts = watch_queries.counts_after_update(role, watch)
-    stopped = _stopped_serving(role, watch).intersection(watch_pauses.affected_daemons(role, watch.changed))
-    return any(counts[daemon].refusals >= rule.ERRORS_MIN for daemon in stopped)
-
-
-def _why_unserved(role: RoleRound, watch: Watch, evidence: Sequence[Evidence]) -> str | None:
-    after_update = watch_queries.counts_after_update(role, watch)
-    for compared in evidence:
-        for counts in (compared.new, after_update.get(compared.service, Counts())):
+def _why_unserved(measured: _Measurement) -> str | None:
+    for compared in measured.evidence:
+        for counts in (compared.new, measured.after_update.get(compared.service, Counts())):
             if reason := rule.describe_unserved(compared.service, compared.old, counts):
                 return reason
     return None
 
 
-def _find_doubt(role: RoleRound, watch: Watch, evidence: Sequence[Evidence] | None) -> str | None:
+def _find_doubt(role: RoleRound, watch: Watch, measured: _Measurement) -> str | None:
     """Return the strongest reason why a release has not passed its watch, or None."""
-    hanging = next(filter(rule.has_more_abandoned, evidence or ()), None)
+    evidence = measured.evidence
+    hanging = next(filter(rule.has_more_abandoned, evidence), None)
     if hanging is not None:
         return f"clients gave up on {hanging.new.abandoned} of {hanging.new.requests} requests to {hanging.service}"
     unresponsive = watch_queries.hanging_daemons(role, watch.requests_ts)
     if stalled := unresponsive.intersection(watch_pauses.affected_daemons(role, watch.changed)):
         return f"{min(stalled)} stopped responding"
-    if unserved := _why_unserved(role, watch, evidence or ()):
+    if unserved := _why_unserved(measured):
         return unserved
-    doubtful = next(filter(rule.is_doubtful, evidence or ()), None)
+    doubtful = next(filter(rule.is_doubtful, evidence), None)
     if doubtful is not None:
         return f"too little evidence against {doubtful.service}"
     recorded = watch.verdict.reason or watch.doubt
     if recorded:
         return recorded
-    if evidence is None:
+    if not evidence:
         return "metrics are missing"
     counted_ms = role.now - (watch.requests_ts or role.now)
     if counted_ms < watch.settings.seconds * 1000 * _COUNTED_SHARE_MIN:
