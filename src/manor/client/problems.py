@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from manor.http.client import Client, Refused
 from manor.model.responses import Problem, Problems
+
+
+class Incident(NamedTuple):
+    """What people read as one problem."""
+
+    lead: Problem
+    parts: list[Problem]
 
 
 def fetch_problems(agent: Client) -> Problems:
@@ -21,6 +30,17 @@ def fetch_problems(agent: Client) -> Problems:
         snapshot = fetch_snapshot(agent)
         return Problems(at=snapshot.now, problems=find_problems(snapshot))
     return found
+
+
+def group_problems(problems: Sequence[Problem]) -> list[Incident]:
+    """Group the problems as the node has linked them, and leave out the redundant ones. An older node links none."""
+    keys = {problem.key for problem in problems}
+    incidents = [Incident(problem, []) for problem in problems if problem.part_of not in keys]
+    parts_of = {lead.key: parts for lead, parts in incidents}
+    for problem in problems:
+        if problem.part_of in parts_of and not problem.is_redundant:
+            parts_of[problem.part_of].append(problem)
+    return incidents
 
 
 def format_remedy(problem: Problem, cluster: str | None) -> str:

@@ -64,6 +64,14 @@ class Kind(StrEnum):
 Severity = Literal["critical", "warning"]
 
 
+class ProblemKey(Struct, frozen=True):
+    """What identifies a problem."""
+
+    kind: str
+    role: str | None
+    subject: str | None
+
+
 class Problem(Struct, frozen=True, kw_only=True):
     """One thing that is wrong, on any number of nodes. `kind`, `role` and `subject` identify it."""
 
@@ -80,6 +88,16 @@ class Problem(Struct, frozen=True, kw_only=True):
     errors: dict[str, str] = {}  # node -> its own error text
     instances: dict[str, list[str]] = {}  # node -> affected instances
     domains: list[str] = []  # of the daemon if it has any, or else of its role
+
+    # The problem that leads this one's incident. People are shown one entry for each incident.
+    part_of: ProblemKey | None = None
+
+    # Whether the rest of its incident already implies this problem.
+    is_redundant: bool = False
+
+    @property
+    def key(self) -> ProblemKey:
+        return ProblemKey(self.kind, self.role, self.subject)
 
 
 class Problems(Struct, frozen=True, kw_only=True):

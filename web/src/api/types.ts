@@ -657,6 +657,14 @@ export type Problem = {
   errors: Record<string, string>
   instances: Record<string, Array<string>>
   domains: Array<string>
+  part_of: ProblemKey | null
+  is_redundant: boolean
+}
+
+export type ProblemKey = {
+  kind: string
+  role: string | null
+  subject: string | null
 }
 
 export type Problems = {

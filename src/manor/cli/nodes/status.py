@@ -17,7 +17,7 @@ import msgspec
 from manor.cli.runner import Command, Context, Parser
 from manor.client.clocks import compare_with_this_computer
 from manor.client.health_snapshot import fetch_usage
-from manor.client.problems import fetch_problems, format_remedy
+from manor.client.problems import fetch_problems, format_remedy, group_problems
 from manor.client.tables import plain
 from manor.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
 from manor.config.errors import ManorError, visible
@@ -129,11 +129,15 @@ def fetch_load(agent: Client) -> dict[str, dict[str, float]]:
 
 def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Iterator[str]:
     """Format the result of `fetch_overview`. Suggested commands repeat the user's `--cluster`."""
-    problems = {problem.message: problem for problem in msgspec.convert(found.get("problems", []), list[Problem])}
-    for message in found["wrong"]:
-        yield f"! {message}"
-        if message in problems:
-            yield f"    {format_remedy(problems[message], cluster_option)}"
+    problems = msgspec.convert(found.get("problems", []), list[Problem])
+    for lead, parts in group_problems(problems):
+        yield f"! {lead.message}"
+        yield f"    {format_remedy(lead, cluster_option)}"
+        for part in parts:
+            yield f"  - {part.message}"
+            yield f"      {format_remedy(part, cluster_option)}"
+    described = {problem.message for problem in problems}
+    yield from (f"! {message}" for message in found["wrong"] if message not in described)
     if found["wrong"]:
         yield ""
     nodes = msgspec.convert(found["nodes"], dict[str, NodeInfo])

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from manor.model.health.backup_checks import check_backups
 from manor.model.health.certificate_checks import check_certificates
 from manor.model.health.clock_checks import check_clocks
+from manor.model.health.incidents import link_incidents
 from manor.model.health.network_checks import check_networks
 from manor.model.health.node_checks import check_cluster, check_nodes
 from manor.model.health.role_checks import check_roles
@@ -37,20 +38,13 @@ def find_problems(snapshot: HealthSnapshot, previous: Iterable[Problem] = ()) ->
             *check_backups(snapshot),
             *check_certificates(snapshot),
         ]
-    started = {
-        (problem.kind, problem.role, problem.subject): problem.since
-        for problem in previous
-        if problem.since <= snapshot.now
-    }
-    found = [
-        replace(problem, since=started.get((problem.kind, problem.role, problem.subject), problem.since))
-        for problem in found
-    ]
+    started = {problem.key: problem.since for problem in previous if problem.since <= snapshot.now}
+    found = [replace(problem, since=started.get(problem.key, problem.since)) for problem in found]
     if any(problem.role for problem in found):
         routes = snapshot.scheduled.routes
         found = [replace(problem, domains=_domains(problem, routes)) for problem in found]
     return sorted(
-        found,
+        link_incidents(snapshot, found),
         key=lambda problem: (
             problem.severity != "critical",
             (problem.kind, problem.severity) != (Kind.CLOCK_SKEW, "critical"),  # the others may be its symptoms

@@ -417,7 +417,7 @@ def _unplaced_job(snapshot: HealthSnapshot, name: str, command: str, reason: str
         role=name,
         subject=command,
         remedy="Remove the cause. A run that is too late by then is skipped.",
-        command=f"manor ps -p {name}",
+        command=("manor", "ps", "-p", name),
     )
 
 
@@ -430,7 +430,7 @@ def _waiting_job(snapshot: HealthSnapshot, name: str, command: str, node: str) -
         subject=command,
         nodes=[node],
         remedy=f"It resumes when {node} confirms the end, or the run times out. If {node} is gone for good, forget it.",
-        command=f"manor node forget {node}",
+        command=("manor", "node", "forget", node),
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from manor.model.health.role_checks import can_roll_back, logs_command
@@ -26,22 +26,33 @@ _HANG: Final = _Symptom("hangs: it accepts requests, but does not respond", is_c
 
 
 def check_traffic(snapshot: HealthSnapshot) -> Iterator[Problem]:
+    symptoms = _find_symptoms(snapshot)
     for name, role in snapshot.roles.items():
-        yield from _worse_release(snapshot, name, role)
-    yield from _failing_requests(snapshot)
+        yield from _worse_release(snapshot, name, role, symptoms)
+    for (name, daemon), symptom in symptoms.items():
+        yield _failing_requests(snapshot, name, daemon, symptom)
 
 
-def _worse_release(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
+def _worse_release(
+    snapshot: HealthSnapshot, name: str, role: RoleInfo, symptoms: Mapping[tuple[str, str], _Symptom]
+) -> Iterator[Problem]:
     verdict = role.verdict
     if verdict is None or verdict.outcome != "worse" or verdict.version in role.failed_versions:
         return
     if verdict.version not in (role.version, role.update and role.update.to):
         return
+
+    # The verdict's counts end with the watch, and would contradict those of a failure that goes on.
+    evidence = f"{verdict.reason}, when the two were compared"
+    if verdict.service and (symptom := symptoms.get((name, verdict.service))):
+        evidence = f"{verdict.service} now {symptom.text}"
+        if behind := _changed_behind(snapshot, name, verdict.service):
+            evidence += f", after a change to {', '.join(behind)}"
     target = [verdict.fallback] if verdict.fallback and role.update is None else []
     yield snapshot.problem(
         Kind.RELEASE_WORSE,
         "critical",
-        f"{verdict.version} is worse than {verdict.compared_with}: {verdict.reason}",
+        f"{verdict.version} is worse than {verdict.compared_with}: {evidence}",
         role=name,
         subject=verdict.service,
         since=verdict.until,
@@ -50,8 +61,9 @@ def _worse_release(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Itera
     )
 
 
-def _failing_requests(snapshot: HealthSnapshot) -> Iterator[Problem]:
-    """Yield a problem for each service that hangs, or fails many requests."""
+def _find_symptoms(snapshot: HealthSnapshot) -> dict[tuple[str, str], _Symptom]:
+    """Return the symptom of each service that hangs or fails many requests, by role and daemon."""
+    symptoms = {}
     earlier = _outcomes(snapshot, "earlier_requests")
     sparse = _outcomes(snapshot, "sparse_requests")
     for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():
@@ -67,16 +79,21 @@ def _failing_requests(snapshot: HealthSnapshot) -> Iterator[Problem]:
             continue
         if daemon in snapshot.roles[name].maintenance_services:
             continue
-        behind = _changed_behind(snapshot, name, daemon)
-        yield snapshot.problem(
-            Kind.REQUESTS_FAILING,
-            "critical" if symptom.is_critical else "warning",
-            f"{daemon} {symptom.text}",
-            role=name,
-            subject=daemon,
-            remedy=_advise(snapshot.roles[name], behind),
-            command=logs_command(snapshot, name, *behind, daemon),
-        )
+        symptoms[name, daemon] = symptom
+    return symptoms
+
+
+def _failing_requests(snapshot: HealthSnapshot, name: str, daemon: str, symptom: _Symptom) -> Problem:
+    behind = _changed_behind(snapshot, name, daemon)
+    return snapshot.problem(
+        Kind.REQUESTS_FAILING,
+        "critical" if symptom.is_critical else "warning",
+        f"{daemon} {symptom.text}",
+        role=name,
+        subject=daemon,
+        remedy=_advise(snapshot.roles[name], behind),
+        command=logs_command(snapshot, name, *behind, daemon),
+    )
 
 
 def _find_server_errors(latest: Counter[str], earlier: Counter[str], sparse: Counter[str]) -> _Symptom | None:
