@@ -48,6 +48,12 @@ def test_the_page_of_a_compose_project() -> None:
 
 
 @pytest.mark.alone("browser")
+@pytest.mark.slow
+def test_one_incident_is_one_problem() -> None:
+    run("--test", "web/tests/bad-release.test.ts")
+
+
+@pytest.mark.alone("browser")
 def test_a_page_of_another_site_can_change_nothing(tmp_path: Path) -> None:
     with one_machine(tmp_path) as agents:
         run("--test", "web/tests/csrf.test.ts", AGENTS=" ".join(agents))

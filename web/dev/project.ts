@@ -53,7 +53,7 @@ export function describeProject(world: World): Project {
     volumes: [
       { name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups, next_off_site, spans, lost },
     ],
-    releases: role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
+    releases: world.badRelease?.releases ?? role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
     guarantees: GUARANTEES,
   }
 }

@@ -377,7 +377,7 @@ export class MockServer {
               number,
               number,
             ]
-            const archived = projectSeries(request.params.get("query") ?? "")
+            const archived = projectSeries(request.params.get("query") ?? "", this.world.badRelease?.outage)
             const result = (archived ?? query(request)).map(({ metric, at }) => {
               const values: [number, string][] = []
               for (let time = start; time <= end; time += step)

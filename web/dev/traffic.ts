@@ -5,12 +5,16 @@ import { wave } from "./metrics.ts"
 import { idOf, PROJECT } from "./world.ts"
 
 const FROM = Math.floor(Date.now() / 60_000) * 60_000 - 9 * 3_600_000 + 10_000
-export const INCIDENT = { from: FROM, to: FROM + 20_000 }
+
+/** A period in which `web` fails requests. The rates are per second. */
+export type Outage = { from: number; to: number; version: string; errorRate: number; requestRate: number }
+
+export const INCIDENT: Outage = { from: FROM, to: FROM + 20_000, version: "v2.1", errorRate: 10, requestRate: 20 }
 
 export const FAILED_RELEASE: ReleaseInfo = {
   version: "v2.1",
   result: "failed",
-  reason: "web failed 50 % of its requests",
+  reason: "web failed 50 % of its requests; the rollback is safe, because the schema of db is unchanged",
   origin: { deployer: "bob@example.com", deployed_at: FROM, commit: idOf("v2.1"), subject: "Cache the cart" },
   periods: [{ since: FROM, until: INCIDENT.to }],
   follows: "v2",
@@ -25,7 +29,10 @@ export const FAILED_RELEASE: ReleaseInfo = {
 }
 
 /** The series of a query about the project's traffic, as functions of time in seconds. */
-export function projectSeries(query: string): { metric: Labels; at: (time: number) => number }[] | undefined {
+export function projectSeries(
+  query: string,
+  outage = INCIDENT,
+): { metric: Labels; at: (time: number) => number }[] | undefined {
   if (!query.includes(`"${PROJECT}"`)) return undefined
   if (query.includes("http_request")) return []
   const load = (at: number) => 18 + 10 * Math.sin((at / 86_400) * 2 * Math.PI) + 4 * wave("load", at / 10)
@@ -35,12 +42,13 @@ export function projectSeries(query: string): { metric: Labels; at: (time: numbe
   }
   const window = Number(/\[(\d+)s\]/.exec(query)![1])
   const failingSeconds = (at: number) =>
-    Math.max(0, Math.min(at, INCIDENT.to / 1000) - Math.max(at - window, FROM / 1000))
+    Math.max(0, Math.min(at, outage.to / 1000) - Math.max(at - window, outage.from / 1000))
   const isErrors = query.includes("code=~")
+  const rate = isErrors ? outage.errorRate : outage.requestRate
   if (query.includes("version"))
-    return [{ metric: { daemon: "web", version: "v2.1" }, at: (at) => (isErrors ? 10 : 20) * failingSeconds(at) }]
+    return [{ metric: { daemon: "web", version: outage.version }, at: (at) => rate * failingSeconds(at) }]
   const metric = { daemon: "web at the ingress" }
-  if (isErrors) return [{ metric, at: (at) => 10 * failingSeconds(at) }]
+  if (isErrors) return [{ metric, at: (at) => rate * failingSeconds(at) }]
   if (query.includes("quantile")) return [{ metric, at: (at) => 0.02 + load(at) / 1000 }]
   return [{ metric, at: (at) => load(at) * (query.includes("increase") ? window : 1) }]
 }

@@ -2,6 +2,7 @@
 import type { Labels, Processes } from "../src/api/cantal.ts"
 import type { ActionResult, Decision, InstanceInfo, NodeInfo, Problem, RoleInfo, Status } from "../src/api/types.ts"
 import type { Action } from "../src/api/verwalter.ts"
+import type { BadRelease } from "./bad-release.ts"
 import { chance, wave } from "./metrics.ts"
 
 export const HOSTILE = `<img src=x onerror="document.title='broken into'">\u001b[31m\u202e`
@@ -63,6 +64,7 @@ export class World {
   changed = Date.now() - 200_000
   decisions: Decision[] = []
   problems: Problem[] = [] // set by tests: only verwalter computes them
+  badRelease?: BadRelease
   readonly options: Options
 
   constructor(options: Options = {}) {
@@ -200,6 +202,8 @@ export class World {
       command: null,
       errors: {},
       instances: {},
+      part_of: null,
+      is_redundant: false,
       ...problem,
     })
   }

@@ -86,7 +86,7 @@ test("a crash-looping instance is one click away, its error lines and a rollback
   await first.getByRole("link", { name: "Logs of web-a.1 on node3" }).click()
   await headline(page, "Logs")
   await page.getByRole("log").getByText("KeyError: DATABASE").waitFor()
-  assert.deepEqual(new Set(await page.locator(".output .from").allTextContents()), new Set(["web-a.1 node3"]))
+  assert.deepEqual(new Set(await page.locator(".output .from").allTextContents()), new Set(["web.1 node3"]))
 
   await page.goto(server.url)
   await page.getByRole("button", { name: "Roll back to v1.1" }).click()

@@ -8,6 +8,8 @@ import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
 import { readable } from "../src/lib/logs.ts"
+import { layOut, type Marker } from "../src/lib/marker-layout.ts"
+import { nameInstance } from "../src/lib/names.ts"
 import { rates, rows } from "../src/lib/processes.ts"
 import { completions, placeAt, unitOf } from "../src/lib/promql.ts"
 import { extendGrid, type Grid } from "../src/api/series.ts"
@@ -261,4 +263,25 @@ test("a published port links to a live node, unless the page's own host is one",
     ports.map((port) => urlOf({ service: "web", target: 8000, ...port }, "a")),
     ["http://a", "https://a", "http://a:81", null, null],
   )
+})
+
+test("crowded markers are labelled by the failed release, or else by the newest", () => {
+  const labels = (positions: number[], failed?: number) => {
+    const markers = positions.map((at, index): Marker => ({
+      at,
+      text: "",
+      href: "",
+      label: `v20270102.${index}`,
+      kind: index === failed ? "failed" : "deployment",
+    }))
+    return layOut(markers, (at) => at).map(({ label }) => label?.text ?? "")
+  }
+  assert.deepEqual(labels([0.8, 0.85, 0.9]), ["", "", "v20270102.2"])
+  assert.deepEqual(labels([0.8, 0.85, 0.9], 1), ["", "v20270102.1", ""])
+  assert.deepEqual(labels([0, 0.89, 0.9]), ["v20270102.0", "v20270102.2 and 1 more"])
+})
+
+test("instances are named without their slots", () => {
+  const names = ["shop/web-a.0", "web-b-7.0", "plan-a-b.1", "shop/cmd.migrate", "cmd-a.0", "shop/web"]
+  assert.deepEqual(names.map(nameInstance), ["shop/web.0", "web.7", "plan-a.1", "shop/migrate", "cmd.0", "shop/web"])
 })

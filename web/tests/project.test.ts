@@ -56,15 +56,15 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
 
   await page.getByRole("link", { name: "Logs of db" }).click()
   await page.getByRole("heading", { name: "Logs", level: 1 }).waitFor()
-  await page.getByRole("log").getByText("db-a.0").first().waitFor()
-  assert.doesNotMatch(await page.getByRole("log").innerText(), /web-a/)
+  await page.getByRole("log").getByText("db.0").first().waitFor()
+  assert.doesNotMatch(await page.getByRole("log").innerText(), /web\./)
 })
 
 test("last night's errors lead to their release, access log and output, also from a two-week graph", async (t) => {
   const { page, world, expected } = await visit(t, "/project?name=shop", PROJECT)
   const incident = page.getByRole("list", { name: "Periods with errors" })
   await incident.getByText("Release v2.1").waitFor()
-  assert.match(await incident.innerText(), /web on v2.1: 200 of 400 failed \(50 %\)[^]*Cache the cart/)
+  assert.match(await incident.innerText(), /web on v2.1: 200 of 400 requests failed \(50 %\)[^]*Cache the cart/)
   await incident.getByRole("link", { name: "Graphs and logs" }).click()
   const minute = page.getByRole("region", { name: "The minute from" })
   await minute.getByText("KeyError").first().waitFor()

@@ -5,10 +5,11 @@ import "uplot/dist/uPlot.min.css"
 import { range as rangeQuery, type Grid, type Labels } from "../api/cantal.ts"
 import { useLive } from "../api/polling.ts"
 import { tickLabel, time, withUnit, type Unit } from "../lib/format.ts"
+import type { Marker } from "../lib/marker-layout.ts"
 import { setParams } from "../lib/router.ts"
 import { isCoarse, rangeParams, type TimeRange } from "../api/time-range.ts"
 import { LoadError, Loading } from "./async.tsx"
-import { Markers, type Marker } from "./markers.tsx"
+import { Markers } from "./markers.tsx"
 
 /** Distinct in the light and the dark theme; red is reserved for problems. */
 const COLOURS = [160, 265, 75, 320, 205, 110, 290, 50].map((hue, i) => `oklch(${i % 2 === 0 ? 0.6 : 0.68} 0.11 ${hue})`)
@@ -83,7 +84,7 @@ export function Graph(props: Props) {
         <strong>{title}</strong>
         <small class="soft">{cursor !== null && grid && time((grid.start + cursor * grid.step) * 1000)}</small>
       </figcaption>
-      <div class="plot" style={`height:${height}px`}>
+      <div class={markers?.some((marker) => marker.label) ? "plot labelled" : "plot"} style={`height:${height}px`}>
         <div
           ref={place}
           class={select && "selectable"}

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks"
 import { useLive } from "../api/polling.ts"
 import * as traffic from "../lib/traffic.ts"
 import type { ReleaseInfo } from "../api/types.ts"
-import { count, duration, listed, minuteTime, percent } from "../lib/format.ts"
+import { count, duration, listed, minuteTime, percent, plural } from "../lib/format.ts"
 import {
   ERROR_SHARE_MIN,
   findIncidents,
@@ -40,9 +40,7 @@ export function Incidents({ name, releases, range }: Props & { range: TimeRange 
   return (
     <div class="incidents">
       <p>
-        <strong>Server errors in {period}:</strong> {errors === 0 ? "none" : count(errors)} of {count(requests)}{" "}
-        requests
-        {errors > 0 && incidents.length === 0 && `, always below ${percent(ERROR_SHARE_MIN)}`}.
+        <strong>Server errors in {period}:</strong> {summarise(errors, requests, incidents)}.
       </p>
       <LoadError of={live} />
       <MissingData warnings={grid.warnings} infos={grid.infos} />
@@ -64,8 +62,17 @@ export function Incidents({ name, releases, range }: Props & { range: TimeRange 
   )
 }
 
+/** Each period has its own, more recent count, which a total would contradict. */
+function summarise(errors: number, requests: number, incidents: Incident[]): string {
+  if (errors === 0 && incidents.length === 0) return `none of ${count(requests)} requests`
+  if (incidents.length === 0)
+    return `${count(errors)} of ${count(requests)} requests, always below ${percent(ERROR_SHARE_MIN)}`
+  const scattered = errors - Math.round(total(incidents.map((incident) => incident.errors)))
+  return `in ${plural(incidents.length, "period")}${scattered > 0 ? `, apart from ${plural(scattered, "isolated error")}` : ""}`
+}
+
 function IncidentRow({ name, releases, incident }: Props & { incident: Incident }) {
-  const { from, to, errors, peak } = incident
+  const { from, to, peak } = incident
   const served = useLive(traffic.served(name, incident))
   const release = served.data && mostFailing(releases, served.data, incident)
   const ranFor = release && unsuspectedFor(release, incident)
@@ -77,8 +84,9 @@ function IncidentRow({ name, releases, incident }: Props & { incident: Incident 
         <strong>
           {minuteTime(from)} to {to > Date.now() ? "now" : minuteTime(to, from)}
         </strong>
-        <div class="critical">{count(Math.max(1, Math.round(errors)))} failed</div>
-        <a href={linkHere({ ...zoomed, ...minuteParams(peak) })}>Graphs and logs</a>
+        <div>
+          <a href={linkHere({ ...zoomed, ...minuteParams(peak) })}>Graphs and logs</a>
+        </div>
       </div>
       <div>
         <LoadError of={served} />
@@ -98,8 +106,8 @@ export function ServedList({ rows }: { rows: Served[] }) {
   return (
     <ul>
       {rows.slice(0, SERVED_ROWS_MAX).map(({ service, versions, errors, requests }) => (
-        <li key={`${service} ${versions}`} class={errors === 0 ? "soft" : undefined}>
-          {service} on {listed(versions)}: {count(errors)} of {count(requests)} failed
+        <li key={`${service} ${versions}`} class={errors === 0 ? "soft" : "critical"}>
+          {service} on {listed(versions)}: {count(errors)} of {count(requests)} requests failed
           {errors > 0 && ` (${percent(errors / requests)})`}
         </li>
       ))}

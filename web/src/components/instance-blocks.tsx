@@ -1,6 +1,7 @@
 /** Instances as small blocks: the colour is the role, the shape is the state. */
 import { isKind, type Instance } from "../lib/cluster.ts"
 import { plural } from "../lib/format.ts"
+import { nameInstance } from "../lib/names.ts"
 
 const GOLDEN_ANGLE = 137.5
 const hues = new Map<string, number>()
@@ -16,6 +17,12 @@ export function colourOf(role: string): string {
   return hue === undefined ? "var(--line)" : toned(hue)
 }
 
+/** A role's colour may be green, which must not suggest health while the role fails. */
+export function instanceColour(instance: Instance): string {
+  if (stateOf(instance) === "failing") return "var(--critical)"
+  return instance.isRoleFailing ? "oklch(var(--lightness) 0 0)" : colourOf(instance.role)
+}
+
 export const toned = (hue: number): string => `oklch(var(--lightness) var(--chroma) ${Math.round(hue % 360)})`
 
 const STATE_LABELS: Record<Instance["state"], string> = {
@@ -27,8 +34,11 @@ const STATE_LABELS: Record<Instance["state"], string> = {
   unknown: "unknown",
 }
 
-/** Between two crashes an instance may be ready. */
-const stateOf = (one: Instance) => (one.problem && isKind(one.problem, "crash_loop") ? "failing" : one.state)
+/** An instance may be ready between two crashes, or while it fails its requests. */
+function stateOf({ state, problem, isServiceFailing }: Instance): Instance["state"] {
+  const isLooping = problem !== undefined && isKind(problem, "crash_loop")
+  return isLooping || (isServiceFailing && state === "ready") ? "failing" : state
+}
 
 export function Blocks({ instances, newer }: { instances: Instance[]; newer?: string | undefined }) {
   const states = Map.groupBy(instances, stateOf)
@@ -40,8 +50,8 @@ export function Blocks({ instances, newer }: { instances: Instance[]; newer?: st
         <i
           key={`${one.node} ${one.name}`}
           class={`block ${stateOf(one)}${newer !== undefined && one.version === newer ? " new" : ""}`}
-          style={`--role:${colourOf(one.role)}`}
-          title={`${one.name} ${one.version} on ${one.node}: ${stateLabel({ ...one, state: stateOf(one) })}`}
+          style={`--role:${instanceColour(one)}`}
+          title={`${nameInstance(one.name)} ${one.version} on ${one.node}: ${stateLabel({ ...one, state: stateOf(one) })}`}
         />
       ))}
     </div>

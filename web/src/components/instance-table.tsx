@@ -5,7 +5,7 @@ import { isKind, toneOf, type Instance } from "../lib/cluster.ts"
 import { bytes, duration } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 import { useState } from "preact/hooks"
-import { colourOf, stateLabel } from "./instance-blocks.tsx"
+import { instanceColour, stateLabel } from "./instance-blocks.tsx"
 import { useRoleLink } from "./projects.tsx"
 
 const ROWS_AT_FIRST = 20
@@ -62,7 +62,7 @@ export function InstanceTable({ instances, of, why }: Props) {
               return (
                 <tr key={key}>
                   <td class="nowrap">
-                    <i class="swatch" style={`--role:${colourOf(one.role)}`} />
+                    <i class="swatch" style={`--role:${instanceColour(one)}`} />
                     {of === "node" ? <a href={linkTo(one.role)}>{one.name}</a> : shortName}
                   </td>
                   {of === "role" && (

@@ -5,6 +5,7 @@ import type { Resource } from "../api/http.ts"
 import { useLive } from "../api/polling.ts"
 import { listed, plural, time } from "../lib/format.ts"
 import { LogFollower, readable, SERVER_ERRORS, type Log, type LogLine, type LogQuery } from "../lib/logs.ts"
+import { nameInstance, withInstanceName } from "../lib/names.ts"
 import { link } from "../lib/router.ts"
 import { rangeParams } from "../api/time-range.ts"
 import { Async } from "./async.tsx"
@@ -80,8 +81,8 @@ const rendered = new WeakMap<LogLine, VNode>()
 function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
   if (!rendered.has(line)) {
     const { at, node } = line
-    const text = access ? line.text.replace(/^\d{4}-\S+ /, "") : line.text // the time has a column of its own
-    const instance = line.instance.split("/").at(-1)
+    const text = access ? line.text.replace(/^\d{4}-\S+ /, "") : withInstanceName(line) // the time has a column of its own
+    const instance = line.instance.split("/").at(-1)!
     const around = link("logs", {
       role,
       node,
@@ -99,7 +100,7 @@ function renderLine({ role, access }: LogQuery, line: LogLine): VNode {
           class="from"
           style={`--role:${toned(hueOf(`${node} ${instance}`))}`}
           title={`${line.instance} on ${node}`}
-        >{`${instance} ${node}`}</span>
+        >{`${nameInstance(instance)} ${node}`}</span>
         <span>
           {readable(text.slice(0, LINE_CHARACTERS_MAX)) +
             (cut > 0 ? ` … (${cut} more characters in the download)` : "")}

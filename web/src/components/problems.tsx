@@ -3,12 +3,12 @@ import { useMemo, useState } from "preact/hooks"
 import { useData, useLive, useNow } from "../api/polling.ts"
 import type { Problem, RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
-import { headlineOf, isKind, withProblems, type Instance } from "../lib/cluster.ts"
+import { groupProblems, headlineOf, isFailing, isKind, keyOf, withProblems, type Instance } from "../lib/cluster.ts"
 import { duration } from "../lib/format.ts"
 import { SERVER_ERRORS } from "../lib/logs.ts"
 import { link } from "../lib/router.ts"
 import { Command } from "./dialog.tsx"
-import { assignRoleColours } from "./instance-blocks.tsx"
+import { assignRoleColours, colourOf } from "./instance-blocks.tsx"
 import { useRoleLink } from "./projects.tsx"
 import { Prose } from "./prose.tsx"
 import { RollbackButton } from "./role-actions.tsx"
@@ -41,52 +41,93 @@ export function Headline() {
   return data && isFresh ? <h1>{headlineOf(data.problems)}</h1> : <h1 class="soft">Checking health …</h1>
 }
 
+export function RoleSwatch({ name }: { name: string }) {
+  return <i class="swatch" style={`--role:${isFailing(useProblems(), name) ? "var(--critical)" : colourOf(name)}`} />
+}
+
 type Props = { only?: (problem: Problem) => boolean; roles?: Record<string, RoleInfo> }
 
 /** Problems of the whole cluster pass any filter. With `roles`, a rollback is offered where it may help. */
 export function ProblemList({ only = () => true, roles }: Props) {
   const found = useData(api.problems())
-  const linkTo = useRoleLink()
   const [all, setAll] = useState(false)
-  const problems = found?.problems.filter((one) => only(one) || (one.role === null && one.nodes.length === 0)) ?? []
-  if (problems.length === 0) return null
-  const rollbacks = problems.filter((one) => isKind(one, "crash_loop", "update_stuck"))
+  const passes = (problem: Problem) => only(problem) || (problem.role === null && problem.nodes.length === 0)
+  const groups = groupProblems(found?.problems ?? []).filter(({ lead, parts }) => [lead, ...parts].some(passes))
+  if (found === undefined || groups.length === 0) return null
   return (
     <>
       <ul class="problems" aria-label="Problems">
-        {problems.slice(0, all ? undefined : SHOWN_AT_FIRST).map((one) => {
-          const page = one.role ? linkTo(one.role) : one.node && link("node", { name: one.node })
-          const message = (
-            <strong>
-              <Prose text={one.message} />
-            </strong>
-          )
-          const [logs, role] = [logsOf(one), roles?.[one.role ?? ""]]
-          return (
-            <li key={`${one.kind} ${one.role} ${one.subject}`}>
-              <i class={`mark ${one.severity}`} role="img" aria-label={one.severity} />
-              <div>
-                {page ? <a href={page}>{message}</a> : message}{" "}
-                <small class="soft nowrap">for {duration(Math.ceil((found!.at - one.since + 1) / 1000) * 1000)}</small>
-                <p class="soft">
-                  <Prose text={one.remedy} /> {one.command !== null && <Command line={one.command} />}
-                </p>
-              </div>
-              <div class="row">
-                {logs && <a href={logs}>Show logs</a>}
-                {role && rollbacks.includes(one) && <RollbackButton name={one.role!} role={role} />}
-              </div>
-            </li>
-          )
-        })}
+        {groups.slice(0, all ? undefined : SHOWN_AT_FIRST).map(({ lead, parts }) => (
+          <li key={keyOf(lead)}>
+            <i class={`mark ${lead.severity}`} role="img" aria-label={lead.severity} />
+            <Lead problem={lead} now={found.at} role={roles?.[lead.role ?? ""]} />
+            {parts
+              .filter((part) => !part.is_redundant && passes(part))
+              .map((part) => (
+                <Part key={keyOf(part)} problem={part} />
+              ))}
+          </li>
+        ))}
       </ul>
-      {!all && problems.length > SHOWN_AT_FIRST && (
+      {!all && groups.length > SHOWN_AT_FIRST && (
         <p>
-          <button onClick={() => setAll(true)}>Show all {problems.length} problems</button>
+          <button onClick={() => setAll(true)}>Show all {groups.length} problems</button>
         </p>
       )}
     </>
   )
+}
+
+function Lead({ problem, now, role }: { problem: Problem; now: number; role: RoleInfo | undefined }) {
+  return (
+    <>
+      <div>
+        <strong>
+          <Message problem={problem} />
+        </strong>{" "}
+        <small class="soft nowrap">for {duration(Math.ceil((now - problem.since + 1) / 1000) * 1000)}</small>
+        <Remedy problem={problem} />
+      </div>
+      <div class="row">
+        <LogsLink problem={problem} />
+        {role && isKind(problem, "crash_loop", "update_stuck") && <RollbackButton name={problem.role!} role={role} />}
+      </div>
+    </>
+  )
+}
+
+function Part({ problem }: { problem: Problem }) {
+  return (
+    <>
+      <div class="part">
+        <Message problem={problem} />
+        <Remedy problem={problem} />
+      </div>
+      <div class="row">
+        <LogsLink problem={problem} />
+      </div>
+    </>
+  )
+}
+
+function Message({ problem: { role, node, message } }: { problem: Problem }) {
+  const linkTo = useRoleLink()
+  const page = role ? linkTo(role) : node && link("node", { name: node })
+  const text = <Prose text={message} />
+  return page ? <a href={page}>{text}</a> : text
+}
+
+function Remedy({ problem: { remedy, command } }: { problem: Problem }) {
+  return (
+    <p class="soft">
+      <Prose text={remedy} /> {command !== null && <Command line={command} />}
+    </p>
+  )
+}
+
+function LogsLink({ problem }: { problem: Problem }) {
+  const logs = logsOf(problem)
+  return logs === null ? null : <a href={logs}>Show logs</a>
 }
 
 /** Those of a role or project, and of the nodes that it runs on. */
@@ -102,6 +143,6 @@ function logsOf(problem: Problem): string | null {
   if (isKind(problem, "render_failed")) return link("logs", { role, node, of: "deployments" })
   if (isKind(problem, "requests_failing")) return link("logs", { role, of: "access", text: SERVER_ERRORS })
   if (isKind(problem, "job_failed")) return link("logs", { role, node, instance: `cmd.${problem.subject}` })
-  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back", "release_worse")) return null
+  if (!isKind(problem, "crash_loop", "not_ready", "update_rolled_back", "update_stuck", "release_worse")) return null
   return link("logs", { role, node, instance: problem.instances[node]?.[0]?.split("/").at(-1) })
 }

@@ -44,15 +44,22 @@ export function WatchVerdict({ verdict, result }: { verdict: Verdict; result: Re
   const summary = {
     watching: `being compared with ${older}${until ? ` until ${time(until)}` : ""}`,
     passed: `no worse than ${older}`,
-    worse: `worse than ${older}${result === "current" ? ", not rolled back" : ""}`,
+    worse: `worse than ${older}${kept ? `; not rolled back automatically, because ${kept}` : ""}`,
     "rolled back":
       result === "rolled back" ? `by hand, while being compared with ${older}` : `worse than ${older}, rolled back`,
     inconclusive: `too little data to compare with ${older}`,
-    superseded: `replaced while being compared with ${older}`,
+    superseded: `comparison with ${older} ended by the next release`,
   }[outcome]
   return (
     <details class="small breaks">
-      <summary class={outcome === "worse" || outcome === "rolled back" ? "critical" : "soft"}>{summary}</summary>
+      <summary class={outcome === "worse" || outcome === "rolled back" ? "critical" : "soft"}>
+        <Prose text={summary} />
+      </summary>
+      {evidence.length > 0 && (
+        <p>
+          Counted from {time(verdict.since)} to {until && outcome !== "watching" ? time(until) : "now"}:
+        </p>
+      )}
       {reason && outcome !== "rolled back" && (
         <p>
           <Prose text={reason} />
@@ -62,11 +69,6 @@ export function WatchVerdict({ verdict, result }: { verdict: Verdict; result: Re
         <p key={counts.service}>{describeEvidence(counts)}</p>
       ))}
       {evidence.length === 0 && <p>Nothing was counted.</p>}
-      {kept && (
-        <p>
-          The watch only reported it, because <Prose text={kept} />.
-        </p>
-      )}
     </details>
   )
 }

@@ -1,8 +1,9 @@
 /** The state of a role or project: ready count, rollout progress, job runs and missing instances. */
-import type { InstanceInfo, JobRun, ProjectSummary, RoleInfo, Unplaced } from "../api/types.ts"
+import type { InstanceInfo, JobRun, ProjectSummary, RoleInfo, Unplaced, Update } from "../api/types.ts"
 import { replacementOf } from "../lib/cluster.ts"
 import { duration, listed, plural, time } from "../lib/format.ts"
 import { useProjects } from "./projects.tsx"
+import { Prose } from "./prose.tsx"
 
 type Props = { name: string; role: RoleInfo; instances: InstanceInfo[] }
 
@@ -23,6 +24,8 @@ export function RolloutProgress({ name, role: { update, wanted }, instances }: P
   const reverses = update.direction === "backward"
   const [from, to] = reverses ? [update.to, update.from] : [update.from, update.to]
   const verb = reverses || update.rollback ? "Rolling back" : "Updating"
+  // The verb already names the other phases.
+  const phase = update.phase && !["progressing", "reverting"].includes(update.phase) ? `, ${update.phase}` : ""
   const { text, percent } = project ? projectProgress(project, instances) : roleProgress(to, wanted, instances)
   return (
     <div class={`progress update${reverses ? " back" : ""}`}>
@@ -30,13 +33,25 @@ export function RolloutProgress({ name, role: { update, wanted }, instances }: P
         <i style={`width:${percent}%`} />
       </div>
       <p class="small">
-        {from === to && !reverses ? "Restarting" : `${verb} from ${from} to ${to}`}: {text}
+        {from === to && !reverses ? "Restarting" : `${verb} from ${from} to ${to}`}
+        {phase}: {text}
         <span class="soft">
           {update.step && !project && `; step: ${update.step}`}
-          {update.paused ? "; paused" : update.waits_for && `; waiting for ${update.waits_for}`}
+          {update.paused ? "; paused" : update.waits_for && <Prose text={`; waiting for ${update.waits_for}`} />}
         </span>
       </p>
+      <WhyKept update={update} />
     </div>
+  )
+}
+
+/** Once the update is overdue, a problem says this. */
+function WhyKept({ update: { unready, kept_because, overdue } }: { update: Update }) {
+  if (!unready || !kept_because || overdue) return null
+  return (
+    <p class="small warning">
+      <Prose text={`${unready} is not ready, and is not being rolled back, because ${kept_because}.`} />
+    </p>
   )
 }
 

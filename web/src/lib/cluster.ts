@@ -1,16 +1,26 @@
 /** Presentation of the server's problems, roles and instances. Nothing here decides what is a problem. */
-import type { InstanceInfo, Kind, Problem, ProjectSummary, RoleInfo, ServiceStatus } from "../api/types.ts"
+import type { InstanceInfo, Kind, Problem, ProblemKey, ProjectSummary, RoleInfo, ServiceStatus } from "../api/types.ts"
 import { plural } from "./format.ts"
 
 export const naturally = new Intl.Collator("en", { numeric: true }).compare
 
 export const isKind = (problem: Problem, ...kinds: Kind[]): boolean => (kinds as string[]).includes(problem.kind)
 
+export const keyOf = ({ kind, role, subject }: ProblemKey): string => JSON.stringify([kind, role, subject])
+
+/** One entry for each incident, as the server has linked them. An older one links none. */
+export function groupProblems(problems: Problem[]): { lead: Problem; parts: Problem[] }[] {
+  const keys = new Set(problems.map(keyOf))
+  const byLead = Map.groupBy(problems, ({ part_of }) => (part_of && keys.has(keyOf(part_of)) ? keyOf(part_of) : null))
+  return (byLead.get(null) ?? []).map((lead) => ({ lead, parts: byLead.get(keyOf(lead)) ?? [] }))
+}
+
 export function headlineOf(problems: Problem[]): string {
   if (problems.length === 0) return "The cluster is healthy."
   if (problems.every((one) => isKind(one, "data_missing"))) return "Health is partly unknown."
-  const critical = problems.filter((one) => one.severity === "critical").length
-  const warnings = problems.length - critical
+  const groups = groupProblems(problems)
+  const critical = groups.filter(({ lead }) => lead.severity === "critical").length
+  const warnings = groups.length - critical
   const parts = [critical && plural(critical, "critical problem"), warnings && plural(warnings, "warning")]
   return `${parts.filter(Boolean).join(", ")}.`
 }
@@ -21,6 +31,7 @@ const LABELS: Record<string, string> = {
   node_unmanaged: "no verwalter",
   node_forgotten: "removed",
   node_drained: "left drained",
+  release_worse: "bad release",
   cpu_high: "CPU high",
 } satisfies Partial<Record<Kind, string>>
 
@@ -35,7 +46,17 @@ export function worstBy(problems: Problem[], keysOf: (problem: Problem) => strin
 /** For sorting failures first. */
 export const rankOf = (problem: Problem | undefined): number => (!problem ? 2 : problem.severity === "critical" ? 0 : 1)
 
-export type Instance = InstanceInfo & { problem?: Problem }
+export const isFailing = (problems: Problem[], role: string): boolean =>
+  problems.some((problem) => problem.role === role && problem.severity === "critical")
+
+/** What real traffic shows against a service, however ready its instances are. The worst comes first. */
+const trafficProblemOf = (problems: Problem[], role: string, service: string): Problem | undefined =>
+  problems.find(
+    (problem) =>
+      problem.role === role && problem.subject === service && isKind(problem, "release_worse", "requests_failing"),
+  )
+
+export type Instance = InstanceInfo & { problem?: Problem; isServiceFailing?: boolean; isRoleFailing?: boolean }
 
 /** Attaches each instance's problem, and sorts those with one first. */
 export function withProblems(instances: InstanceInfo[], problems: Problem[]): Instance[] {
@@ -43,7 +64,12 @@ export function withProblems(instances: InstanceInfo[], problems: Problem[]): In
     Object.entries(one.instances).flatMap(([node, names]) => names.map((name) => `${node} ${name}`)),
   )
   return instances
-    .map((one) => ({ ...one, problem: worst.get(`${one.node} ${one.name}`) }))
+    .map((instance) => ({
+      ...instance,
+      problem: worst.get(`${instance.node} ${instance.name}`),
+      isServiceFailing: trafficProblemOf(problems, instance.role, instance.daemon)?.severity === "critical",
+      isRoleFailing: isFailing(problems, instance.role),
+    }))
     .sort((a, b) => rankOf(a.problem) - rankOf(b.problem))
 }
 
@@ -91,8 +117,7 @@ export function graphGroups(role: RoleInfo, instances: InstanceInfo[]): { name: 
 
 /** Notes the server errors of a service whose instances are ready, as `manor ps` does. */
 export function withFailingRequests(status: ServiceStatus, problems: Problem[]): ServiceStatus {
-  const own = problems.filter(({ role, subject }) => role === status.project && subject === status.service)
-  const problem = own.find((problem) => isKind(problem, "requests_failing"))
+  const problem = trafficProblemOf(problems, status.project, status.service)
   if (problem === undefined || status.state !== "running") return status
   const error = problem.message.replace(`${status.project}: `, "")
   return { ...status, error, state: problem.severity === "critical" ? "failing" : "running" }

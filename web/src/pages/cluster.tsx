@@ -3,9 +3,9 @@ import { useData, useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, Loading } from "../components/async.tsx"
-import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { Blocks } from "../components/instance-blocks.tsx"
 import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
-import { Headline, ProblemList, useInstances, useLeader, useProblems } from "../components/problems.tsx"
+import { Headline, ProblemList, RoleSwatch, useInstances, useLeader, useProblems } from "../components/problems.tsx"
 import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { isRemoved, labelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
@@ -34,7 +34,7 @@ function Leadership() {
   return (
     <p class="soft">
       {plural(status.partition.total, "node")}
-      {leader && (
+      {leader && status.partition.total > 1 && (
         <>
           , led by <a href={link("node", { name: leader })}>{leader}</a>
         </>
@@ -70,7 +70,7 @@ function Deployed({ roles }: { roles: Record<string, RoleInfo> }) {
 function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Projects }) {
   const [instances, linkTo] = [useInstances(), useRoleLink()]
   const byRole = Map.groupBy(instances ?? [], (one) => one.role)
-  const worst = worstBy(useProblems(), (one) => (one.role === null ? [] : [one.role]))
+  const worst = worstBy(useProblems(), ({ role, is_redundant }) => (role === null || is_redundant ? [] : [role]))
   const sorted = roles.toSorted(([a], [b]) => rankOf(worst.get(a)) - rankOf(worst.get(b)))
   if (sorted.length === 0)
     return (
@@ -84,9 +84,9 @@ function Roles({ roles, projects }: { roles: [string, RoleInfo][]; projects: Pro
         const [own, problem] = [byRole.get(name) ?? [], worst.get(name)]
         const site = projects.get(name)?.endpoints.find((endpoint) => endpoint.url)?.url
         return (
-          <li key={name} style={`--role:${colourOf(name)}`}>
+          <li key={name}>
             <span>
-              <i class="swatch" />
+              <RoleSwatch name={name} />
               <a href={linkTo(name)}>{name}</a>{" "}
               <span class="soft role-title">{site ? <SiteLink url={site} /> : role.title !== name && role.title}</span>
             </span>
@@ -108,12 +108,13 @@ function Nodes() {
   const [nodes, instances] = [useLive(api.nodes()), useInstances()]
   const leader = useLeader()
   const byNode = Map.groupBy(instances ?? [], (one) => one.node)
-  const worst = worstBy(useProblems(), (one) => one.nodes)
+  const worst = worstBy(useProblems(), ({ nodes, is_redundant }) => (is_redundant ? [] : nodes))
+  const isAlone = Object.keys(nodes.data ?? {}).length === 1
   const tiles = Object.entries(nodes.data ?? {}).map(([name, node]) => {
     const [problem, mode] = [worst.get(name), modeLabel(node)]
     return {
       name,
-      label: problem ? labelOf(problem) : (mode ?? (name === leader ? "leader" : "")),
+      label: problem ? labelOf(problem) : (mode ?? (name === leader && !isAlone ? "leader" : "")),
       tone: toneOf(problem) || (mode && "warning"),
       instances: instances && (byNode.get(name) ?? []),
     }

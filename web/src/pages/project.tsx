@@ -7,11 +7,11 @@ import { Async, Loading } from "../components/async.tsx"
 import { TimeRangePicker } from "../components/controls.tsx"
 import { Guarantees } from "../components/guarantees.tsx"
 import { Incidents } from "../components/incidents.tsx"
-import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { Blocks } from "../components/instance-blocks.tsx"
 import { LogView } from "../components/log-view.tsx"
 import { Minute } from "../components/minute.tsx"
 import { ProjectGraphs } from "../components/performance.tsx"
-import { RoleProblems, useInstances } from "../components/problems.tsx"
+import { RoleProblems, RoleSwatch, useInstances } from "../components/problems.tsx"
 import { SiteLink, useProjects } from "../components/projects.tsx"
 import { ReleaseTable } from "../components/release-table.tsx"
 import { RollbackButton, RolloutButtons } from "../components/role-actions.tsx"
@@ -19,7 +19,7 @@ import { readyCount, RolloutProgress } from "../components/role-state.tsx"
 import { ServiceTable } from "../components/service-table.tsx"
 import { RestorableSpans } from "../components/restorable-spans.tsx"
 import { VolumeTable } from "../components/volume-table.tsx"
-import { isRemoved, newerVersion } from "../lib/cluster.ts"
+import { isRemoved, newerVersion, type Instance } from "../lib/cluster.ts"
 import { describeEndpoint, publicHost, urlOf } from "../lib/endpoints.ts"
 import { listed } from "../lib/format.ts"
 import { go, link } from "../lib/router.ts"
@@ -78,7 +78,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
       <header>
         <div class="title">
           <h1>
-            <i class="swatch" style={`--role:${colourOf(name)}`} />
+            <RoleSwatch name={name} />
             {name}
           </h1>
           {role && (
@@ -92,7 +92,8 @@ function Deployed({ name, params }: PageProps & { name: string }) {
         <Async of={live}>
           {({ role, services }) => (
             <p class="soft">
-              Release {role.version}, {readyCount(role, instances)}.{stoppedNote(services)}
+              Release {role.version}, {readyCount(role, instances)}
+              {failingNote(instances)}.{stoppedNote(services)}
               {role.waits_for && ` Waiting for ${role.waits_for}.`}
             </p>
           )}
@@ -136,6 +137,12 @@ function Deployed({ name, params }: PageProps & { name: string }) {
       )}
     </>
   )
+}
+
+function failingNote(instances: Instance[]): string {
+  const failing = instances.filter(({ isServiceFailing, state }) => isServiceFailing && state === "ready")
+  const services = [...new Set(failing.map((instance) => instance.daemon))]
+  return services.length === 0 ? "" : `, but ${listed(services)} ${services.length === 1 ? "is" : "are"} failing`
 }
 
 function stoppedNote(services: Project["services"]): string {

@@ -4,11 +4,11 @@ import { useLive } from "../api/polling.ts"
 import type { RoleInfo } from "../api/types.ts"
 import * as api from "../api/verwalter.ts"
 import { Async, LoadError } from "../components/async.tsx"
-import { Blocks, colourOf } from "../components/instance-blocks.tsx"
+import { Blocks } from "../components/instance-blocks.tsx"
 import { InstanceTable } from "../components/instance-table.tsx"
 import { LogView } from "../components/log-view.tsx"
 import { Performance } from "../components/performance.tsx"
-import { RoleProblems, useInstances } from "../components/problems.tsx"
+import { RoleProblems, RoleSwatch, useInstances } from "../components/problems.tsx"
 import { RoleActions, ScaleButtons } from "../components/role-actions.tsx"
 import { LastRun, readyCount, RolloutProgress, WhyUnplaced } from "../components/role-state.tsx"
 import { isRemoved, newerVersion, type Instance } from "../lib/cluster.ts"
@@ -28,7 +28,7 @@ export function RolePage({ params }: { params: URLSearchParams }) {
       <header>
         <div class="title">
           <h1>
-            <i class="swatch" style={`--role:${colourOf(name)}`} />
+            <RoleSwatch name={name} />
             {name}
           </h1>
           {role && <RoleActions name={name} role={role} />}
