@@ -8,6 +8,7 @@ import pytest
 
 from manor.cli import doctor
 from manor.cli.doctor import machine, resource_limits
+from manor.cli.doctor.machine import cluster_key
 from manor.kernel import cgroups
 
 
@@ -48,3 +49,11 @@ def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeyp
     (finding,) = resource_limits.check_cgroups()
     assert finding.verdict.value == "warning"
     assert finding.text == "cpu limits have no effect: not enabled in apps.slice; set CPUWeight=100 in lithos.service"
+
+
+def test_only_a_node_needs_a_cluster_key(tmp_path, monkeypatch):
+    monkeypatch.setattr("manor.trust.keys.CLUSTER_KEY_FILE", tmp_path / "cluster.key")
+    monkeypatch.setattr("manor.cli.doctor.machine.DEFAULT_MASTER_CONFIG", tmp_path / "master.yaml")
+    assert [finding.verdict.name for finding in cluster_key()] == ["GOOD"]
+    (tmp_path / "master.yaml").touch()
+    assert [finding.verdict.name for finding in cluster_key()] == ["WARNING"]

@@ -70,7 +70,7 @@ def test_arguments_output_and_status_pass_through(machine, tmp_path, monkeypatch
     assert manor_exec.main(["store/web", "--", "sh", "-c", 'echo $LITHOS_NAME "$0"; exit 7', "it's  $HOME"]) == 7
     assert capfd.readouterr().out == "shop/web-b.0 it's  $HOME\n"
     assert manor_exec.main(["--index", "1", "store/web"]) == 1
-    assert "not running on this node: shop/web-b.1" in capfd.readouterr().err
+    assert "the instance is not running right now" in capfd.readouterr().err
 
     (tmp_path / "script").write_text("the rest\n")
     for value, read, left in (("true", "the rest\n", ""), ("false", "", "the rest\n")):

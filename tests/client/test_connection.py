@@ -62,7 +62,7 @@ def test_the_outcome_from_a_node_without_a_leader_does_not_count(virtual_clock):
     lines = []
     with pytest.raises(NoLeader, match="start or reconnect b, c"):
         Connection(agent, lines.append).wait(lambda _: Done(None), within_s=10)
-    assert lines == ["waiting for a leader, which needs b, c"]
+    assert lines == ["waiting for b, c to rejoin the cluster"]
 
 
 def test_a_node_without_a_schedule_does_not_show_that_a_project_is_gone(virtual_clock):

@@ -31,5 +31,5 @@ def test_only_new_kills_are_named_and_nested_steps_do_not_repeat_them(fails):
         if fails:
             raise ManorError("it has failed")
     (warning,) = said
-    assert warning.startswith("warning: shop/cache-a.0 on n1 was killed") and "stop_grace_period" in warning
+    assert warning.startswith("warning: shop/cache.0 on n1 was killed") and "stop_grace_period" in warning
     assert changes.unchanged() != changes.NONE_MADE

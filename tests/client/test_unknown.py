@@ -32,7 +32,7 @@ def test_only_a_node_with_a_leader_says_that_something_does_not_exist(cluster, w
     assert cluster.manor(words) == 1 and absent in cluster.output
     cluster.has_leader = False
     assert cluster.manor(words) == 1 and absent not in cluster.output
-    assert "unknown whether that exists: no leader is known to n" in cluster.output
+    assert "cannot look that up: manor on n" in cluster.output
 
 
 @pytest.mark.parametrize("words", ["ps", "ps --status running", "top queue"])

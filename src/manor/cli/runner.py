@@ -200,7 +200,7 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
         if "agent" in vars(context):
             from manor.client.snapshot import ClusterSnapshot
 
-            ClusterSnapshot(context.agent).require_leader("it is unknown whether that exists")
+            ClusterSnapshot(context.agent).require_leader("cannot look that up")
         raise
     except ManorError as error:
         if "agent" in vars(context) and error.exit_status != USAGE:

@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.wait import Say
@@ -33,7 +35,8 @@ def warning_of_kills(connection: Connection, warn: Say) -> Iterator[None]:
 def warn_of_kill(node: str, server: KilledServer, warn: Say) -> None:
     if (node, server) not in _told:
         _told.add((node, server))
-        changes.made(f"kill of {server.id}", f"{name_instance(server.instance)} on {node} was killed")
+        server = replace(server, instance=name_instance(server.instance))
+        changes.made(f"kill of {server.id}", f"{server.instance} on {node} was killed")
         warn(server.warning(node))
 
 

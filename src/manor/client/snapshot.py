@@ -131,7 +131,7 @@ class ClusterSnapshot:
         nodes = {} if self.status.partition.majority else self.brief_nodes
         missing = sorted(name for name, node in nodes.items() if node.state != "alive" and not node.is_self)
         queried = self.status.hostname
-        what = f"a leader, which needs {', '.join(missing)}" if missing else f"{queried} to find a leader"
+        what = f"{', '.join(missing)} to rejoin the cluster" if missing else f"manor on {queried} to be ready"
         cause = describe_lost_majority(missing, queried)
         return NoLeader(what, text=f"{consequence}: {cause}" if consequence else cause)
 

@@ -219,7 +219,7 @@ def _waiting_after(failure: Exception, node: str) -> Waiting:
     if isinstance(failure, Unknown):
         return failure.waiting
     if isinstance(failure, Refused) and failure.document.get("code") == "not-leader":
-        return Waiting(f"{node} to find a leader")
+        return Waiting(f"manor on {node} to be ready")
     return awaited_response(node)
 
 

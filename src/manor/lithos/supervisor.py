@@ -397,7 +397,7 @@ class Supervisor:
         was_waiting = slot.awaits_schedule
         slot.awaits_schedule = self._is_held(instance, now)
         if slot.awaits_schedule:
-            slot.waits_for = "a schedule from the cluster's leader, because the node has booted"
+            slot.waits_for = "a schedule, because the node has booted"
             slot.error = f"waits for {slot.waits_for}"
             slot.not_before = now + DEPENDENCIES_EVERY_S
         elif was_waiting:

@@ -46,7 +46,9 @@ def wait_until_joined(cluster: Cluster, hosts: Sequence[Host], display: Display,
         display.node(host.login, "joining")
     in_parallel(partial(_wait_joined, cluster, everybody), hosts)
     if leader:
-        awaited = Waiting("a leader", [hosts[0].login], remedy=f"the nodes see each other; check port {VERWALTER_PORT}")
+        awaited = Waiting(
+            "manor to be ready", [hosts[0].login], remedy=f"the nodes see each other; check port {VERWALTER_PORT}"
+        )
         wait_until(lambda: _leader(cluster, hosts[0]), awaited, LEADER_WITHIN_S)
 
 

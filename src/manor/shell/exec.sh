@@ -3,5 +3,5 @@
 for name in $0; do
     lithos_ps --pid "$name" >/dev/null 2>&1 && exec lithos_cmd --in "$name" "$@"
 done
-echo "manor exec: not running on this node: $0; see manor status" >&2
+echo "manor exec: the instance is not running right now; see manor status" >&2
 exit 1

@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 import msgspec
 
 from manor.client.tables import span_ms
-from manor.model.names import name_nodes
+from manor.model.names import name_instance, name_nodes
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.removal_plan import ClusterView
 from manor.volume_operations.evidence import Contact, Evidence
@@ -42,7 +42,7 @@ def _describe_copy(evidence: Evidence, key: str) -> str:
     if copy.is_partial:
         details = f"at least {format_size(copy.size)}, last written at most {age} ago"
     if copy.users:
-        details += f", in use by {', '.join(copy.users)}"
+        details += f", in use by {', '.join(map(name_instance, copy.users))}"
     return f"{node} has a copy of {key} ({details})"
 
 

@@ -54,7 +54,7 @@ def boot(machine, **entries):
 
 def test_a_service_that_was_stopped_while_the_node_was_off_never_starts(machine):
     boot(machine, web=ENTRY, mailer=ENTRY, later=ENTRY | {"after": ["web"]})
-    assert "waits for a schedule from the cluster's leader" in machine.error("shop/web.0")
+    assert "waits for a schedule, because the node has booted" in machine.error("shop/web.0")
     machine.kill()
     machine.start()
     machine.restarted(2)
@@ -166,7 +166,7 @@ def test_a_stale_database_that_an_earlier_override_has_started_is_stopped(machin
     assert machine.pid("shop/db-a.0")
     with pytest.raises(ManorError, match="nothing was started"):
         override(**leader_knows("node2", 9))
-    assert re.search(r"node3 has a copy of shop/data \(.* in use by shop/db-a.0\)", capsys.readouterr().err)
+    assert re.search(r"node3 has a copy of shop/data \(.* in use by shop/db.0\)", capsys.readouterr().err)
     wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
 
 

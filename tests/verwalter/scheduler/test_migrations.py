@@ -178,7 +178,7 @@ def test_a_backup_of_unmigrated_data_is_not_of_the_running_release(play):
 
 @pytest.mark.parametrize(
     ("release", "way_back"),
-    [("v1", "`manor rollback -p site v1`"), ("v0", "deploy the code of v0 again"), ("", "`manor releases -p site`")],
+    [("v1", "`manor rollback -p site v1`"), ("v0", "check out the code of v0"), ("", "`manor releases -p site`")],
 )
 def test_a_warning_names_both_ways_on(play, release, way_back):
     settle(play)

@@ -164,7 +164,10 @@ class Volumes:
                 print(f"the copy of {volume.name} on {options.node} is the live one already")
                 verify_volume(self._access, volume.name)
                 return
-            raise ManorError(f"{options.node} has no stale copy of {volume.name}")
+            remedy = "restore a backup with `manor backup restore`"
+            if volume.copies:
+                remedy = f"choose {' or '.join(volume.copies)}"
+            raise ManorError(f"{options.node} has no copy of {volume.name} to promote; {remedy}")
         if volume.replicated:
             load = f"manor volumes load {volume.name} {options.node}:{default_local_path(volume.name)}"
             raise ManorError(f"{volume.name} is replicated; `{load}` replaces its content with that copy")
@@ -184,7 +187,7 @@ class Volumes:
             risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
         for warning in (risk, *self._migration_warnings(volume.name)):
             print(f"warning: {warning}", file=sys.stderr)
-        refusal = "nothing was changed; accept this with --yes"
+        refusal = f"nothing was changed; to use the older copy on {options.node} all the same, add --yes"
         with lifting_fences_on_failure(self._access):
             confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
             with changes.attempt(volume.name, f"the copy of {volume.name} on {options.node} is the live one"):

@@ -14,6 +14,7 @@ from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import check_cgroups
 from manor.cli.doctor.self_test import check_this_node
 from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
 
@@ -106,7 +107,10 @@ def cluster_key() -> Iterator[Finding]:
     from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
 
     if not CLUSTER_KEY_FILE.exists():
-        yield Finding("cluster key", Verdict.WARNING, f"no {CLUSTER_KEY_FILE}; `manor setup` creates it")
+        if DEFAULT_MASTER_CONFIG.exists():
+            yield Finding("cluster key", Verdict.WARNING, f"no {CLUSTER_KEY_FILE}; `manor setup` creates it")
+        else:
+            yield Finding("cluster key", Verdict.GOOD, "not needed, because this machine is not a node")
         return
     if not os.access(CLUSTER_KEY_FILE, os.R_OK):
         yield Finding("cluster key", Verdict.GOOD, f"{CLUSTER_KEY_FILE} (not readable by this user, as intended)")

@@ -84,7 +84,7 @@ def _way_back(project: str, role: RolePart, origin: str) -> str:
     if not origin:
         return f"return to the release that wrote it (see `manor releases -p {project}` and `manor rollback`)"
     if origin not in role.versions:
-        return f"deploy the code of {origin} again (the nodes no longer keep it for `manor rollback`)"
+        return f"check out the code of {origin} and run `manor deploy` (it is too old for `manor rollback`)"
     return f"return to that release with `manor rollback -p {project} {origin}`"
 
 

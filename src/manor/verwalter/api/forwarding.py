@@ -223,8 +223,10 @@ def not_leader(node: Node) -> HttpProblem:
     """Build a follower's 503 response, which names the leader."""
     address = node.api_address(node.election.leader)
     hostname = node.identity.hostname
-    cause = f"{address} is" if address else describe_lost_majority(_missing_for_majority(node), hostname)
-    text = f"this node is not the leader; {cause}"
+    if address:
+        text = f"this node is not the leader; {address} is"
+    else:
+        text = describe_lost_majority(_missing_for_majority(node), hostname)
     return HttpProblem(503, text, code="not-leader", details={"leader": address})
 
 
