@@ -5,12 +5,14 @@
 . ./mysql_login.sh
 can_log_in || unavailable
 query() { sql --default-character-set=utf8mb4 -NB "$@"; }
+# A statement may follow a comment, or another statement.
+start='(^|[;\n]|[*]/)[[:space:]]*'
 writers=$(query <<SQL
 select count(*) from information_schema.processlist
 where id <> connection_id() and (
-    lower(info) regexp '^[[:space:]]*(alter|create|drop|rename)[[:space:]]' and lower(info) not like '%temporary%'
+    lower(info) regexp '$start(alter|create|drop|rename)[[:space:]]' and lower(info) not like '%temporary table%'
     or find_in_set(substring_index(host, ':', 1), '$2')
-        and lower(info) regexp '^[[:space:]]*(insert|update|delete|replace|commit)'
+        and lower(info) regexp '$start(insert|update|delete|replace|commit)'
 )
 SQL
 )

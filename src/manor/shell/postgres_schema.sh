@@ -6,14 +6,16 @@
 . ./postgres_login.sh
 export PGCONNECT_TIMEOUT=3 PGOPTIONS='-c lock_timeout=2s -c statement_timeout=5s'
 command -v psql >/dev/null || unavailable
-is_busy=$(sql -d template1 -v starting="$2" <<'SQL'
+# A statement may follow a comment, or another statement.
+is_busy=$(sql -d template1 -v start='(^|[;\n]|[*]/)\s*' -v starting="$2" <<'SQL'
 select exists (
     select from pg_stat_activity
     where pid <> pg_backend_pid() and (
-        state <> 'idle' and query ~* '^\s*(alter|create|drop)\s+(?!temp)'
+        state <> 'idle' and query ~* (:'start' || '(alter|create|drop)\s+(?!temp)')
         or host(client_addr) = any(string_to_array(:'starting', ',')) and (
             backend_xid is not null
-            or query ~* '^\s*(insert|update|delete|alter|create|drop)' and state_change > now() - interval '2s'
+            or query ~* (:'start' || '(insert|update|delete|alter|create|drop)')
+                and state_change > now() - interval '2s'
         )
     )
 )

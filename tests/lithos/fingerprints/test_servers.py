@@ -64,7 +64,7 @@ class Server:
         self._ids = map(str, itertools.count())
 
     def command(self, statements, database="shop"):
-        client = ["psql", "-Atq", database, "-c"] if self.is_postgres else ["mysql", database, "-Ne"]
+        client = ["psql", "-Atq", database, "-c"] if self.is_postgres else ["mysql", database, "--comments", "-Ne"]
         return ["--master", self.machine.config, "--in", "shop/db-a.0", *client, statements]
 
     def run(self, statements, database="shop"):
@@ -165,7 +165,7 @@ def test_only_a_migration_changes_the_fingerprint_and_a_running_one_is_work(serv
         before = after
 
     slow = "pg_sleep(600) is null" if server.is_postgres else "sleep(600)"
-    words = server.command(f"create table totals as select {slow} as total")
+    words = server.command(f"/* a comment */ create table totals as select {slow} as total")
     with subprocess.Popen([Path(sys.executable).with_name("lithos_cmd"), *words], stdin=subprocess.DEVNULL) as client:
         try:
             wait_until(lambda: server.observe().work == "a migration is running in db", server.observe)
