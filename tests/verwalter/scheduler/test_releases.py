@@ -536,7 +536,7 @@ def test_a_per_node_daemon_does_not_unpin_the_volume_of_another(play, disks):
     assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
 
 
-@pytest.mark.parametrize("cause", ["runs an older manor", "does not report"])
+@pytest.mark.parametrize("cause", ["runs an older manor", "does not respond"])
 def test_a_stale_copy_on_a_third_node_prevents_a_move_only_if_an_older_release_may_lead(play, disks, cause):
     def change(document):
         node = document["nodes"]["n2" if cause == "runs an older manor" else "n4"] = dict(document["nodes"]["n2"])
