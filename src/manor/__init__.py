@@ -30,13 +30,29 @@ _PROGRAMS = (
     "lithos_tree lithos_check lithos_switch lithos_cmd lithos_ps lithos_clean"
 )
 
+# All that the launchers of manor, pip and uv refer to, apart from manor's modules.
+_LAUNCHER_NAMES = "__name__ sys argv exit path insert re sub endswith removesuffix importing main cantal verwalter_ctl"
+
 
 def _is_own_program() -> bool:
     """Return whether this process is one of manor's commands, or runs one of its modules as a program."""
     program = sys.argv[0] if sys.argv else ""
     if program == "-m":
         return sys.orig_argv[-len(sys.argv)].startswith("manor.")
-    return program.startswith(f"{__path__[0]}/") or program.rpartition("/")[2] in _PROGRAMS.split()
+    if program.rpartition("/")[2] in _PROGRAMS.split():
+        return _is_launcher()
+    return program.startswith(f"{__path__[0]}/")
+
+
+def _is_launcher() -> bool:
+    """Return whether the main script only calls an entry point. A user's script may have a command's name too."""
+    frame = sys._getframe()
+    while frame.f_back is not None:
+        frame = frame.f_back
+    script = frame.f_code
+    defines_functions = any(isinstance(constant, type(script)) for constant in script.co_consts)
+    other_names = set(script.co_names).difference(_LAUNCHER_NAMES.split())
+    return not defines_functions and all(name.startswith("manor.") for name in other_names)
 
 
 def admit_outside_code() -> None:
@@ -49,7 +65,8 @@ def admit_outside_code() -> None:
 
 
 def _adapt(module: ModuleType) -> None:
-    if not module.__name__.startswith("manor.compatibility"):
+    name = module.__name__
+    if name.startswith("manor.compatibility.retired.") or not name.startswith("manor.compatibility"):
         from manor.compatibility.adapters import adapt
 
         adapt(module)

@@ -10,7 +10,8 @@ import pytest
 import manor
 from manor.compatibility import adapters
 from manor.compatibility.changes import Changes, load
-from manor.packaging.sources import entry_points
+from manor.packaging.deb import LAUNCHER
+from manor.packaging.sources import SHARE, entry_points
 from tests.compatibility.tables import TABLES
 
 SOURCE = """
@@ -90,6 +91,34 @@ def parameters_of(current):
 
 def test_every_command_is_known_as_an_own_program():
     assert set(manor._PROGRAMS.split()) == set(entry_points())
+    assert {entry.partition(":")[2] for entry in entry_points().values()} <= set(manor._LAUNCHER_NAMES.split())
+
+
+PIP_LAUNCHER = """
+import re
+import sys
+from manor.cli import main
+if __name__ == "__main__":
+    sys.argv[0] = re.sub("[.]exe$", "", sys.argv[0])
+    sys.exit(main())
+"""
+
+
+@pytest.mark.parametrize(
+    ("script", "is_adapted"),
+    [
+        pytest.param(LAUNCHER.format(home="usr", module="manor.cli", function="main"), False, id="package"),
+        pytest.param((SHARE / "packaging/vagga.in").read_text(), False, id="vagga"),
+        pytest.param(PIP_LAUNCHER, False, id="pip"),
+        pytest.param("from manor.cli import main\nimport json\nmain()", True, id="wrapper"),
+        pytest.param("def main():\n    import manor.cli\nmain()", True, id="own main"),
+    ],
+)
+def test_a_script_named_manor_is_adapted_unless_it_is_a_launcher(tmp_path, script, is_adapted):
+    program = tmp_path / "manor"
+    program.write_text(script)
+    result = subprocess.run([sys.executable, "-v", program, "--version"], capture_output=True, text=True, check=True)
+    assert ("import 'manor.compatibility.adapters'" in result.stderr) == is_adapted
 
 
 @pytest.mark.parametrize(
@@ -107,6 +136,7 @@ def test_a_users_code_in_an_own_program_gets_the_released_forms(tmp_path):
     program = tmp_path / "verwalter"
     program.write_text(
         "import dataclasses, manor\n"
+        "manor._Loader.adapts = False\n"
         "from manor.compose.parser.loader import Selection\n"
         "print(dataclasses.is_dataclass(Selection))\n"
         "manor.admit_outside_code()\n"

@@ -6,8 +6,11 @@ from importlib import import_module
 
 import pytest
 
+from manor.compatibility.retired.deployment import compose_deployment
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.manifest import ProjectRole
+from manor.deployment.options import DeployOptions
+from manor.deployment.session import CallbackDisplay
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -49,3 +52,14 @@ def test_a_function_that_edited_a_document_still_does():
     release = {"daemons": {"web": {"image": "i", "own": 1}}}
     released("architectures").record_architecture(release, "arm64")
     assert release == {"daemons": {"web": {"image": "i", "own": 1, "architecture": "arm64"}}}
+
+
+@pytest.mark.parametrize(
+    ("path", "result"), [("compose_project", "Release"), ("assemble.compose_project", "BuiltRelease")]
+)
+def test_each_path_builds_the_type_that_it_was_released_with(tmp_path, monkeypatch, role, path, result):
+    (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: x}}")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(compose_deployment, "build_release", lambda *_: release_of(tmp_path, "shop", role))
+    deployment = released(path).ComposeDeployment(DeployOptions())
+    assert type(deployment.release(role, CallbackDisplay(print))).__name__ == result

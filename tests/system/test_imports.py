@@ -24,7 +24,7 @@ UNNEEDED = {
 
 
 def loaded_by(*modules):
-    program = f"import sys; sys.argv[0] = 'manor'; import {', '.join(modules)}; print(*sys.modules)"
+    program = f"import sys, manor; manor._Loader.adapts = False; import {', '.join(modules)}; print(*sys.modules)"
     return set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
 
 

@@ -18,6 +18,7 @@ class Changes(NamedTuple):
     modules: Mapping[str, str] = {}
 
     # "current.module:OldName", and either "NewName" in the same module or "other.module:NewName".
+    # "old.module:Name" is for a name that meant something else before its module moved.
     names: Mapping[str, str] = {}
 
     # "module:function" or "module:Class.method", and its renamed parameters as {"old": "new"}.

@@ -7,28 +7,23 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 
-from manor.compatibility.changes import changes_of, load
+from manor.compatibility.changes import changes_of
 
-_DEPLOYMENT = ("manor.deployment.", "manor.compatibility.retired.deployment")
+
+def _replacement_of(module: str, name: str) -> str | None:
+    path = module.removeprefix("manor.")
+    return changes_of(path).names.get(f"{path}:{name}")
 
 
 def resolve_name(module: str, name: str, stacklevel: int = 3) -> object:
     """Return the object that replaced `module.name`, or raise AttributeError."""
-    path = module.removeprefix("manor.")
-    replacement = changes_of(path).names.get(f"{path}:{name}")
+    replacement = _replacement_of(module, name)
     if replacement is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     other, _, new_name = replacement.rpartition(":")
     home = f"manor.{other}" if other else module
     warnings.warn(f"{module}.{name} is deprecated; use {home}.{new_name}", DeprecationWarning, stacklevel=stacklevel)
-    return _as_released(getattr(import_module(home), new_name))
-
-
-def _as_released(value: object) -> object:
-    """Return a function or class of `deployment` in the form that takes the released types, and all else unchanged."""
-    if not callable(value) or not getattr(value, "__module__", "").startswith(_DEPLOYMENT):
-        return value
-    return load("compatibility.retired.deployment.released_types:with_released_types")(value)
+    return getattr(import_module(home), new_name)
 
 
 def find_moved_module(name: str) -> ModuleSpec | None:
@@ -64,8 +59,10 @@ class _ForwardingLoader:
 
         class Forwarded(ModuleType):
             def __getattr__(self, name: str) -> object:
+                if _replacement_of(self.__name__, name):
+                    return resolve_name(self.__name__, name)
                 if name in vars(target):
-                    return _as_released(vars(target)[name])
+                    return vars(target)[name]
                 if name == "__all__":
                     return [public for public in vars(target) if not public.startswith("_")]
                 return resolve_name(target.__name__, name)

@@ -90,6 +90,8 @@ CHANGES = Changes(
         "cli.data.volumes:BACKUPS_DIR": "volume_operations.save:BACKUPS_DIR",
         "cli.data.volumes:INTERRUPTED": "cli.runner:INTERRUPTED",
         "cli.data.volumes:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",
+        "cli.deploy:release_of": "compatibility.retired.deployment.in_place:release_of",
+        "cli.deploy_compose:ComposeDeployment": "compatibility.retired.deployment.in_place:ComposeDeployment",
         "cli.develop.local:local_services": "compatibility.retired.unused.cli:services_in_context",
         "cli.doctor.firewall:COMMAND_TIMEOUT_S": "lithos.network.host_firewall:TIMEOUT_S",
         "cli.doctor.firewall:CONNECT_TIMEOUT_S": "lithos.network.peer_checks:CONNECT_TIMEOUT_S",

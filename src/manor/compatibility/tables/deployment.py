@@ -71,6 +71,8 @@ CHANGES = Changes(
         "deployment.volume_notices": "deployment.assemble.volume_notices",
     },
     names={
+        "deployment.architectures:record_architecture": "compatibility.retired.deployment.in_place:record_architecture",
+        "deployment.architectures:record_if_rebuilt": "compatibility.retired.deployment.in_place:record_if_rebuilt",
         "deployment.assemble.build_images:OUTDATED": "compatibility.retired.unused.deployment:OUTDATED",
         "deployment.assemble.built_secrets:review_secret_files": "compatibility.retired.deployment.checks:review_secret_files",
         "deployment.assemble.compose_project:ARCHITECTURES": "deployment.assemble.compilation:ARCHITECTURES",
@@ -89,7 +91,7 @@ CHANGES = Changes(
         "deployment.assemble.hostnames:hostname_record": "compose.records:hostname_record",
         "deployment.assemble.hostnames:record_hostnames": "compatibility.retired.deployment.assembly:record_hostnames",
         "deployment.assemble.image_sources:image_source": "compose.records:image_source",
-        "deployment.assemble.image_sources:record_image_sources": "compatibility.retired.deployment.assembly:record_image_sources",
+        "deployment.assemble.image_sources:record_image_sources": "compatibility.retired.deployment.in_place:record_image_sources",
         "deployment.assemble.mount_records:mounts_of": "compatibility.retired.deployment.assembly:mounts_of",
         "deployment.assemble.overlap_room:fit_updates": "compatibility.retired.deployment.checks:fit_updates",
         "deployment.assemble.overlap_room:stop_first_without_room": "compatibility.retired.deployment.assembly:stop_first_without_room",
@@ -135,6 +137,7 @@ CHANGES = Changes(
         "deployment.change:describe_restore": "deployment.plan.requests:describe_restore",
         "deployment.change:preload_steps": "deployment.assemble.build_images:preload_steps",
         "deployment.change:rollback_of": "deployment.plan.requests:rollback_of",
+        "deployment.compose_project:ComposeDeployment": "compatibility.retired.deployment.in_place:ComposeDeployment",
         "deployment.execute.executor:execute": "deployment.execute.plan_steps:execute",
         "deployment.execute.follow:describe_problems": "compatibility.retired.deployment.rollout:describe_problems",
         "deployment.execute.follow:follow_all": "compatibility.retired.deployment.rollout:follow_all",
@@ -185,6 +188,7 @@ CHANGES = Changes(
         "deployment.findings:OnHazard": "compatibility.retired.deployment.callbacks:OnHazard",
         "deployment.findings:choose_reaction": "compatibility.retired.deployment.callbacks:choose_reaction",
         "deployment.findings:confirm_hazards": "compatibility.retired.deployment.callbacks:confirm_hazards",
+        "deployment.guarantees:record_shown": "compatibility.retired.deployment.in_place:record_shown",
         "deployment.plan.release_diff:describe_changes": "compatibility.retired.deployment:describe_changes",
         "deployment.plan.release_diff:describe_differences": "compatibility.retired.deployment:describe_differences",
         "deployment.plan.release_diff:images_to_send": "deployment.missing_images:images_to_send",
@@ -210,7 +214,7 @@ CHANGES = Changes(
         "deployment.release:fetch_default_sandbox": "deployment.queries:fetch_default_sandbox",
         "deployment.release:read_declaration": "deployment.assemble.from_images:read_declaration",
         "deployment.release:refuse_sandbox_errors": "compatibility.retired.deployment.checks:refuse_sandbox_errors",
-        "deployment.release:release_of": "deployment.assemble.from_images:release_of",
+        "deployment.release:release_of": "compatibility.retired.deployment.in_place:release_of",
         "deployment.release:require_declarable": "compatibility.retired.deployment.checks:require_declarable",
         "deployment.routes:describe_ports": "compatibility.retired.deployment.rollout:describe_ports",
         "deployment.routes:site_urls": "compatibility.retired.deployment.rollout:site_urls",
@@ -218,6 +222,7 @@ CHANGES = Changes(
         "deployment.services:manual_counts": "model.views.services:manual_counts",
         "deployment.services:role_state": "compatibility.retired.schedule_readers:role_state",
         "deployment.services:schedule_of": "compatibility.retired.schedule_readers:schedule_of",
+        "deployment.setup_release:restrict_release": "compatibility.retired.deployment.in_place:restrict_release",
         "deployment.state:fetch_metadata": "compatibility.retired.unused.deployment:fetch_metadata",
     },
     dataclasses=[
@@ -231,24 +236,71 @@ CHANGES = Changes(
         "deployment.session:Session": {"agent": "connection"},
     },
     forms={
+        "deployment.assemble.architectures:choose_architecture": {"running": "model.release:ReleaseSpec.read"},
+        "deployment.assemble.architectures:project_architecture": {
+            "role": "compatibility.retired.deployment.forms:as_role_info",
+            "running": "model.release:ReleaseSpec.read",
+        },
+        "deployment.assemble.architectures:record_if_rebuilt": {"running": "model.release:ReleaseSpec.read"},
         "deployment.assemble.build_images:build_roles": {
             "options": "compatibility.retired.deployment.forms:as_options"
         },
         "deployment.assemble.external_volumes:fetch_external_volumes": {
             "role": "compatibility.retired.deployment.forms:as_role_part"
         },
+        "deployment.assemble.formats:describe_new_behavior": {"running": "model.release:ReleaseSpec.read"},
+        "deployment.assemble.formats:with_anonymous_volumes": {"release": "model.release:ReleaseSpec.read"},
+        "deployment.assemble.hostnames:describe_kept_hostnames": {
+            "release": "model.release:ReleaseSpec.read",
+            "running": "model.release:ReleaseSpec.read",
+        },
+        "deployment.assemble.hostnames:find_kept_hostnames": {
+            "role": "compatibility.retired.deployment.forms:as_role_info",
+            "running": "model.release:ReleaseSpec.read",
+        },
+        "deployment.assemble.image_pins:ImagePins": {"earlier": "model.release:ReleaseSpec.read"},
+        "deployment.assemble.image_sources:known_images": {"release": "model.release:ReleaseSpec.read"},
+        "deployment.assemble.mount_records:known_mounts": {
+            "removed": "model.release:ReleaseSpec.read",
+            "running": "model.release:ReleaseSpec.read",
+        },
+        "deployment.assemble.shipped_notices:check_shipped_files": {"current": "model.release:ReleaseSpec.read"},
+        "deployment.execute.rollback:dismiss_rollback": {"role": "compatibility.retired.deployment.forms:as_role_info"},
+        "deployment.execute.updates:roll_back": {"update": "compatibility.retired.deployment.forms:as_update"},
+        "deployment.execute.upload:deliver_all": {"present": "compatibility.retired.deployment.forms:as_role_infos"},
+        "deployment.execute.upload:next_version": {"present": "compatibility.retired.deployment.forms:as_role_infos"},
+        "deployment.plan.guarantees:advise_on_overlap": {"release": "model.release:ReleaseSpec.read"},
+        "deployment.plan.lacking_files:find_lacking_files": {
+            "current": "model.release:ReleaseSpec.read",
+            "wanted": "model.release:ReleaseSpec.read",
+        },
+        "deployment.plan.release_diff:differs": {"present": "compatibility.retired.deployment.forms:as_role_info"},
         "deployment.plan.requests:Change": {"role": "compatibility.retired.deployment.forms:as_role_info"},
+        "deployment.plan.requests:deployment_of": {"role": "compatibility.retired.deployment.forms:as_role_info"},
         "deployment.plan.review:check_manual_counts": {
             "schedule": "compatibility.retired.schedule_readers:as_schedule"
+        },
+        "deployment.plan.rollback_target:is_current": {"role": "compatibility.retired.deployment.forms:as_role_info"},
+        "deployment.plan.rollback_target:previous_version": {
+            "role": "compatibility.retired.deployment.forms:as_role_info"
+        },
+        "deployment.plan.rollback_target:rollback_target": {
+            "role": "compatibility.retired.deployment.forms:as_role_info"
         },
         "deployment.plan.steps:Wanted": {
             "release": "model.release:ReleaseSpec.read",
             "same_release": "model.release:ReleaseSpec.read",
         },
         "deployment.release:BuiltRelease": {"node_build": "compatibility.retired.deployment.forms:as_node_build"},
+        "deployment.routes:has_routes": {"metadata": "model.release:ReleaseSpec.read"},
         "deployment.services:choose_instances": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
         "deployment.session:Session": {"connection": "compatibility.retired.deployment.session:as_connection"},
         "deployment.state:ProjectState": {"release": "model.release:ReleaseSpec.read"},
+        "deployment.state:fetch_state": {
+            "role": "compatibility.retired.deployment.forms:as_role_info",
+            "wanted": "model.release:ReleaseSpec.read",
+        },
+        "deployment.state:read_state": {"release": "model.release:ReleaseSpec.read"},
     },
     members={
         "deployment.assemble.image_pins:ImagePins.record": "compatibility.retired.release_passes:record_pins",

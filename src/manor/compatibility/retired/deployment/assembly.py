@@ -1,4 +1,4 @@
-"""Released functions that read or edited a release as a document. See `released_types.py`."""
+"""Released functions that read or edited a release as a document."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 from manor.compose.compiler import explain_finding
 from manor.deployment.options import DeployOptions
 from manor.model.documents import convert_leniently
-from manor.model.responses import RoleInfo
+from manor.model.responses import RoleInfo, Update
 from manor.model.schedule_parts import RolePart
 
 
@@ -38,3 +38,12 @@ def as_role_info(role: object) -> object:
 
 def as_role_part(role: object) -> object:
     return convert_leniently(role, RolePart) if isinstance(role, Mapping) else role
+
+
+def as_role_infos(roles: Mapping[str, object]) -> Mapping[str, object]:
+    has_documents = any(isinstance(role, Mapping) for role in roles.values())
+    return {name: as_role_info(role) for name, role in roles.items()} if has_documents else roles
+
+
+def as_update(update: object) -> object:
+    return convert_leniently(update, Update) if isinstance(update, Mapping) else update
