@@ -75,7 +75,13 @@ def test_every_entry_leads_to_something_current():
     """An entry that a later move has left behind would silently adapt nothing."""
     for table in TABLES:
         owners = [place.rpartition(".")[0] for place in table.members]
-        for place in [*table.forms, *table.dataclasses, *owners, *(scope for scope in table.keywords if ":" in scope)]:
+        for place in [
+            *table.forms,
+            *table.defaults,
+            *table.dataclasses,
+            *owners,
+            *(scope for scope in table.keywords if ":" in scope),
+        ]:
             assert load(place).__module__ == f"manor.{place.partition(':')[0]}", place
         for place, forms in table.forms.items():
             assert set(forms) <= set(parameters_of(load(place))), place

@@ -10,6 +10,8 @@ from manor.compatibility.retired.deployment import compose_deployment
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
+from manor.deployment.plan.goal import Goal
+from manor.deployment.plan.requests import Change
 from manor.deployment.session import CallbackDisplay
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -63,3 +65,8 @@ def test_each_path_builds_the_type_that_it_was_released_with(tmp_path, monkeypat
     monkeypatch.setattr(compose_deployment, "build_release", lambda *_: release_of(tmp_path, "shop", role))
     deployment = released(path).ComposeDeployment(DeployOptions())
     assert type(deployment.release(role, CallbackDisplay(print))).__name__ == result
+
+
+def test_a_callback_that_is_not_given_is_none():
+    assert Goal(project="shop").kill is None
+    assert Change(None, None).kill is None

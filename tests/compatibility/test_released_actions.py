@@ -50,6 +50,12 @@ def test_any_keywords_are_sent(send, fields, result):
     assert agent.sent == OWN | fields
 
 
+def test_unlocking_sends_any_keywords():
+    agent = Agent()
+    VolumeAccess(None, agent, print, "1").unlock("a/b", colour="red")
+    assert agent.sent == {"role": "_cluster", "action": "unlock_volume", "volume": "a/b", "id": "1", "colour": "red"}
+
+
 def test_options_without_the_later_flags():
     agent = Agent()
     ctl.update(SimpleNamespace(client=agent, json=False), Namespace(role="a", what="revert", version=None))

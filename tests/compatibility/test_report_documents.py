@@ -1,5 +1,6 @@
 """Released programs pass node reports to the scheduler's parts as documents, and get documents back."""
 
+import json
 from types import SimpleNamespace
 
 import pytest
@@ -24,7 +25,7 @@ def test_a_node_holds_documents_that_the_rules_can_read():
     read = nodes.read_nodes(read_declaration(b"schema: 1\nroles: {}", "roles.yaml"), NODES, {}, 0)["a"]
     built = nodes.Node("a", "alive", "active", False, True, {}, {}, (), SANDBOXES, INSTANCES, {}, {})
     for node in (read, built):
-        assert (node.sandboxes, node.instances) == (SANDBOXES, INSTANCES)
+        assert (node.sandboxes, node.instances, node.ingress) == (SANDBOXES, INSTANCES, {})
         assert node.has_image("site", "web.1") and not node.has_image("site", "web.2")
         assert has_copy(node, "site/data")
     assert has_copy(SimpleNamespace(sandboxes=SANDBOXES), "site/logs") is False
@@ -47,3 +48,13 @@ def test_a_part_of_the_input_is_enough():
     document = {"parents": [schedule], "parent_info": [{"hash": "h", "timestamp": 5}]}
     assert role_state.read_parents(document) == [role_state.Parent("h", 5, schedule)]
     assert describe_nodes(NODES, {})["a"].report.container_format == 1
+
+
+def test_a_report_is_edited_in_place():
+    reports = Reports()
+    reports.put(NodeReport(id="1", hostname="a", at=0, instances={}), 0)
+    documents = reports.by_id
+    documents["1"]["instances"]["site/web.0"] = {"state": "ready", "since": 1}
+    assert reports.latest["1"].instances["site/web.0"].state == "ready"
+    reports.doubt_readiness("1")
+    assert json.loads(json.dumps(documents))["1"]["instances"]["site/web.0"]["state"] == "starting"

@@ -66,6 +66,10 @@ def function_problem(released, current, is_method=False):
     decorators = {ast.unparse(decorator) for decorator in released.decorator_list}
     if "overload" in decorators or (decorators and not callable(current)):  # a property
         return None
+    kinds = {parameter.kind for parameter in signature_of(current).parameters.values()}
+    for rest, kind in ((given.vararg, inspect.Parameter.VAR_POSITIONAL), (given.kwarg, inspect.Parameter.VAR_KEYWORD)):
+        if rest and kind not in kinds:
+            return f"takes no arbitrary {rest.arg} any more"
     if "classmethod" in decorators:
         return call_problem(current, ordered[1:], required, defaults)
     return call_problem(current, ordered, required, defaults, unnamed=max(len(given.posonlyargs), is_method))
@@ -137,6 +141,12 @@ def test_released_calls_are_still_accepted(commit):
 def test_a_changed_signature_is_noticed(current, problem):
     released = ast.parse("def write(path, mode=0, *, force=False): ...").body[0]
     assert function_problem(released, current) == problem
+
+
+def test_lost_variadic_parameters_are_noticed():
+    released = ast.parse("def send(*keys, **fields): ...").body[0]
+    assert function_problem(released, lambda *keys, node="": None) == "takes no arbitrary fields any more"
+    assert function_problem(released, lambda key="", **fields: None) == "takes no arbitrary keys any more"
 
 
 def test_a_struct_that_was_a_dataclass_works_as_one():

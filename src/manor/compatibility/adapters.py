@@ -45,8 +45,8 @@ def _adapted_class(current: Any, place: str, changes: Changes) -> Any:
         setattr(current, old, _RenamedAttribute(f"{place}.{old}", new))
     if place in changes.dataclasses:
         current.__dataclass_fields__ = DataclassFields()
-    if place in changes.forms and hasattr(current, "__struct_fields__"):
-        return _converting_struct(current, place, changes.forms[place])
+    if hasattr(current, "__struct_fields__") and (place in changes.forms or place in changes.defaults):
+        return _converting_struct(current, place, changes.forms.get(place, {}), changes.defaults.get(place, {}))
     return current
 
 
@@ -58,7 +58,8 @@ def _adapted_function(function: FunctionType, place: str, changes: Changes) -> C
     fields = {old: new for old, new in changes.attributes.get(place, {}).items() if new in parameters}
     renames |= fields
     forms = changes.forms.get(place, {})
-    if not renames and not forms:
+    defaults = changes.defaults.get(place, {})
+    if not (renames or forms or defaults):
         return function
 
     @functools.wraps(function)
@@ -75,6 +76,8 @@ def _adapted_function(function: FunctionType, place: str, changes: Changes) -> C
             elif name in positional[: len(arguments)]:
                 index = positional.index(name)
                 arguments[index] = _converted(arguments[index], converter, place, name)
+        for name in defaults.keys() - {*keywords, *positional[: len(arguments)]}:
+            keywords[name] = load(defaults[name])()
         return function(*arguments, **keywords)
 
     vars(call)["renamed_keywords"] = renames
@@ -87,8 +90,9 @@ def _renames_at(place: str, changes: Changes) -> Iterator[tuple[str, str]]:
             yield from renames.items()
 
 
-def _converting_struct(current: Any, place: str, forms: Mapping[str, str]) -> Any:
+def _converting_struct(current: Any, place: str, forms: Mapping[str, str], defaults: Mapping[str, str]) -> Any:
     """Return a subclass that converts its fields. msgspec fixes a struct's constructor when the class is defined."""
+    from msgspec import field
     from msgspec.structs import force_setattr
 
     def convert_fields(self: Any) -> None:
@@ -97,8 +101,13 @@ def _converting_struct(current: Any, place: str, forms: Mapping[str, str]) -> An
         if hasattr(current, "__post_init__"):
             current.__post_init__(self)
 
+    def default_of(name: str) -> Any:
+        return field(default_factory=lambda: load(defaults[name])())
+
     members = {"__post_init__": convert_fields, "__module__": current.__module__, "__doc__": current.__doc__}
-    return type(current)(current.__name__, (current,), members)
+    members |= {name: default_of(name) for name in defaults}
+    members["__annotations__"] = {name: current.__annotations__[name] for name in defaults}
+    return type(current)(current.__name__, (current,), members, kw_only=not current.__match_args__)
 
 
 def _converted(value: object, converter: str, place: str, name: str) -> object:

@@ -29,6 +29,9 @@ class Changes(NamedTuple):
     # The converter takes an argument in any released form, and returns one of the current type as the same object.
     forms: Mapping[str, Mapping[str, str]] = {}
 
+    # "module:Class", and {"field": "module:factory"} for the released default of a field whose type has changed.
+    defaults: Mapping[str, Mapping[str, str]] = {}
+
     # "module:Class.removed_member", and the function, property or classmethod object in `retired/` that replaces it.
     members: Mapping[str, str] = {}
 

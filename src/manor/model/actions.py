@@ -14,6 +14,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from manor.model.documents import convert_leniently
+from manor.model.responses import Ok
 
 
 class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_field="action"):
@@ -29,10 +30,9 @@ class Action(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag_
         return {"role": self.role, **msgspec.to_builtins(self)}
 
 
-class ActionResult(msgspec.Struct, frozen=True, kw_only=True):
+class ActionResult(Ok, frozen=True, kw_only=True):
     """The built-in scheduler's response to an action. A custom scheduler may return any JSON."""
 
-    ok: bool = True
     message: str | UnsetType = UNSET
     error: str | UnsetType = UNSET
     # For `check_volume_move`: the volumes that move together, and whether their services fit on the node.

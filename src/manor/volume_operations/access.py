@@ -204,12 +204,12 @@ class VolumeAccess:
                 raise
             for key in keys:
                 with contextlib.suppress(ManorError):
-                    self.unlock(key)
+                    self.release_lock(key)
             raise
         finally:
             done.set()
 
-    def unlock(self, key: str, *, node: str = "", filled: str = "") -> None:
+    def release_lock(self, key: str, *, node: str = "", filled: str = "") -> None:
         """Let the services of a stopped volume start again."""
         self.apply(UnlockVolume(volume=key, node=node, filled=filled))
         changes.forget(f"lock of {key}")

@@ -45,7 +45,7 @@ def move(access: VolumeAccess, sources: Mapping[str, str], target: str) -> None:
         access.on_node(source, "retire", key)
         access.apply(RenewVolumeLock(volume=key))
         access.on_node(target, "activate", key)
-        access.unlock(key, node=target)
+        access.release_lock(key, node=target)
         changes.made(key, f"{key} is on {target}")
     for key, source in sources.items():
         access.on_node(source, "discard-retired", key)
@@ -138,7 +138,7 @@ def swap_in(
                 "or go on with a volume's old content by moving it to its own node with `manor volumes move`"
             ) from error
     for key, host in hosts.items():
-        access.unlock(key, node=host, filled="yes")
+        access.release_lock(key, node=host, filled="yes")
 
 
 def _hide_all(access: VolumeAccess, hosts: Mapping[str, str]) -> set[str]:

@@ -115,7 +115,7 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
     with contextlib.closing(chunks), access.releasing_locks_if_killed(node):
         with access.stopped([key], "`manor volumes save`"):
             write_locally([next(chunks, b"")] if is_spooled else chunks, output)
-        access.unlock(key)
+        access.release_lock(key)
         write_locally(chunks, output)
 
 

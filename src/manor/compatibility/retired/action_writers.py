@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
+from manor.client import changes
 from manor.client.connection import Connection
 from manor.http.client import Client
 from manor.model.actions import Action, VersionChange
@@ -76,6 +77,11 @@ def node_action(agent: Client, action: str, node: str, **fields: object) -> str:
 
 def act_on_volume(self: VolumeAccess, action: str, key: str, **fields: str) -> str:
     return str(self.apply(_untyped(CheckVolumeMove, {"action": action, **fields})(volume=key)).message)
+
+
+def unlock(self: VolumeAccess, key: str, **fields: str) -> None:
+    act_on_volume(self, "unlock_volume", key, **fields)
+    changes.forget(f"lock of {key}")
 
 
 def act_on_site(self: GuestBook, **action: object) -> None:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import msgspec
 
+from manor.compatibility.retired.shared_dict import SharedDict
 from manor.model.data_observation import DataObservation
 from manor.model.declaration import Declaration
 from manor.model.ingress.status import IngressStatus
-from manor.model.reports import CommandContainer, InputReport, Instance, Job, NodeReport, Reports, RoleReport, Sandbox
+from manor.model.reports import CommandContainer, InputReport, Instance, Job, NodeReport, RoleReport, Sandbox
 from manor.model.role_state import ClusterState, Mode, Parent, RoleState
 from manor.model.round_input import InputNode, RoundInput, salvage
 from manor.model.rules.nodes import Node, resolve_nodes
@@ -46,6 +47,7 @@ def _parts(struct: type[msgspec.Struct], parts: Any) -> Any:
 
 instance = partial(_part, Instance)
 ingress = partial(_part, IngressStatus)
+no_ingress = partial(ingress, {})
 commands = partial(_parts, CommandContainer)
 continuous_backups = partial(_parts, ContinuousBackup)
 data_observations = partial(_parts, DataObservation)
@@ -139,31 +141,19 @@ def as_listed_members(nodes: Mapping[str, Any]) -> Mapping[str, InputNode]:
     }
 
 
-class _ReportDocuments(MutableMapping[str, dict[str, Any]]):
-    def __init__(self, reports: Reports) -> None:
-        self._reports = reports
-
-    def __getitem__(self, id: str) -> dict[str, Any]:
-        return dict(msgspec.to_builtins(self._reports.latest[id]))
-
-    def __setitem__(self, id: str, document: dict[str, Any]) -> None:
-        self._reports.latest[id] = salvage(document, InputReport)
-
-    def __delitem__(self, id: str) -> None:
-        del self._reports.latest[id]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._reports.latest)
-
-    def __len__(self) -> int:
-        return len(self._reports.latest)
+def _get_reports(reports: Any) -> Any:
+    current = reports.latest
+    if not isinstance(current, SharedDict):
+        _set_reports(reports, {})
+        reports.latest.update(current)
+    return reports.latest.released
 
 
-def _replace_reports(reports: Reports, documents: Mapping[str, Any]) -> None:
-    reports.latest = salvage(dict(documents), dict[str, InputReport])
+def _set_reports(reports: Any, documents: dict[str, Any]) -> None:
+    reports.latest = SharedDict(documents, partial(salvage, into=InputReport), msgspec.to_builtins)
 
 
-by_id = property(_ReportDocuments, _replace_reports)
+by_id = property(_get_reports, _set_reports)
 
 
 def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:

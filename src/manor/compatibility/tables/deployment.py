@@ -310,4 +310,8 @@ CHANGES = Changes(
         "deployment.session:Session.agent": "compatibility.retired.deployment.session:agent",
         "deployment.session:Session.reads": "compatibility.retired.deployment.session:reads",
     },
+    defaults={
+        "deployment.plan.goal:Goal": {"kill": "compatibility.retired.deployment.forms:no_callback"},
+        "deployment.plan.requests:Change": {"kill": "compatibility.retired.deployment.forms:no_callback"},
+    },
 )

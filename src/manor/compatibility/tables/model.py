@@ -128,4 +128,7 @@ CHANGES = Changes(
         "model.versions:Versions",
         "model.views.services:ClusterServices",
     ],
+    defaults={
+        "model.rules.nodes:Node": {"ingress": "compatibility.retired.report_documents:no_ingress"},
+    },
 )

@@ -19,5 +19,6 @@ CHANGES = Changes(
     },
     members={
         "volume_operations.access:VolumeAccess.act": "compatibility.retired.action_writers:act_on_volume",
+        "volume_operations.access:VolumeAccess.unlock": "compatibility.retired.action_writers:unlock",
     },
 )

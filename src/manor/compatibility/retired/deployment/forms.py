@@ -22,6 +22,10 @@ def as_node_build(given: Any) -> Any:
     return SimpleNamespace(deliver=given) if callable(given) else given
 
 
+def no_callback() -> None:
+    """Return the default of `kill`, which was a function and is now a flag."""
+
+
 def explain_of(release: Any) -> Any:
     """Return a release's `explain`. One that a caller has passed is in `compose`, where only retired checks see it."""
     given = release.compose
