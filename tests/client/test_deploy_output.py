@@ -50,7 +50,6 @@ def test_a_pipe_gets_one_line_for_each_service(shop):
             "app: 1 of 1 ready",
             "queue: 1 of 1 ready",
             "shop: v4, 2 of 2 ready",
-            "shop: the cluster keeps comparing v4 with v3; `manor releases` shows the verdict",
         ],
     )
 

@@ -74,7 +74,13 @@ def test_a_crash_loop_is_explained_once_and_ends_with_that_services_output():
     for restarts in range(3, 190):
         message = f"shop: db is in a crash loop on a ({restarts} restarts)"
         loop = Problem(
-            kind="crash_loop", severity="critical", role="shop", subject="db", since=0, message=message, remedy=""
+            kind="crash_loop",
+            severity="critical",
+            role="shop",
+            subject="db",
+            since=0,
+            message=message,
+            remedy="Roll back.",
         )
         role = {"version": "v1", "ready": restarts % 2, "wanted": 1}
         database = instance("db-a", "v1", "ready" if restarts % 2 else "failing", restarts)
@@ -85,6 +91,7 @@ def test_a_crash_loop_is_explained_once_and_ends_with_that_services_output():
     assert troubles == [(["db"], False), (["db"], True)]
     assert quiet(events) == ["db: restarted on a", "db: failing on a"], "flapping is silent"
     assert "`manor logs shop/db`" in events[-1].remedy
+    assert events[-1].cause == f"does not come up\n    db is in a crash loop on a ({restarts} restarts)"
 
 
 def test_only_a_migration_that_fails_now_is_explained_and_only_once():
@@ -162,6 +169,15 @@ def test_a_rollback_names_what_it_waits_for_and_the_migrations_that_stay():
     assert " What migrate did to the data is not undone. " in trouble.remedy
 
 
+def test_a_crash_is_not_explained_by_the_closed_port():
+    rollout = Rollout({"shop": "v2"}, 0)
+    for restarts in (0, 1):
+        web = msgspec.structs.replace(instance("web-b", "v2", "starting", restarts), error="port 8000: refused")
+        observe(rollout, restarts, {"version": "v1", "update": UPDATE}, [web])
+    trouble = observe(rollout, 2, {"version": "v1", "failed_versions": {"v2": {"reason": "it fails"}}})[-1]
+    assert (trouble.cause, trouble.symptoms) == ("v2 was rolled back: it fails", [])
+
+
 def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback():
     def unready(process, error):
         return msgspec.structs.replace(instance(process, "v2", "starting"), error=error)
@@ -172,7 +188,7 @@ def test_a_failing_health_check_is_shown_when_it_lasts_and_explains_the_rollback
         events += observe(rollout, now, role, [unready("web-b", f"status 1 at {now}"), instance("db-b", "v2")])
     assert quiet(events) == ["db: 1 of 1 ready", "web: not ready yet on a: status 1 at 20"]
     trouble = observe(rollout, 30, {"version": "v1", "failed_versions": {"v2": {"reason": "it fails"}}})[-1]
-    assert trouble.cause == "v2 was rolled back: it fails\n    web: status 1 at 25"
+    assert (trouble.cause, trouble.symptoms) == ("v2 was rolled back: it fails", ["web: status 1 at 25"])
 
 
 def test_a_dry_run_replaces_only_what_the_scheduler_would():
@@ -235,8 +251,8 @@ def test_a_failure_is_not_explained_with_the_output_of_an_earlier_release():
         def get(self, path, into):
             return OutputPage(earlier + current if "node=a" in path else earlier, "")
 
-    assert process_log_lines(Nodes(), "shop", "ab", [""], since_ms=20) == "\n    a web-b.0: new"
-    assert "b web-b.0: old" in process_log_lines(Nodes(), "shop", "ab", [""], since_ms=40), "there is nothing newer"
+    assert process_log_lines(Nodes(), "shop", "ab", [""], since_ms=20) == "\n    a web.0: new"
+    assert "b web.0: old" in process_log_lines(Nodes(), "shop", "ab", [""], since_ms=40), "there is nothing newer"
 
 
 READY = {"version": "v2", "ready": 1, "wanted": 1, "rollback_to": None}
@@ -323,7 +339,7 @@ def test_the_last_lines_of_a_busy_node_come_on_a_later_page():
                 return kind([OutputLine(1, "web-b.0", "no such file")], "end")
             return kind([], "cursor", more=True)
 
-    assert process_log_lines(BusyNode(), "shop", "a", [""]) == "\n    a web-b.0: no such file"
+    assert process_log_lines(BusyNode(), "shop", "a", [""]) == "\n    a web.0: no such file"
 
 
 def test_success_waits_until_the_old_workers_have_exited():

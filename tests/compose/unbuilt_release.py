@@ -15,9 +15,9 @@ from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
 
 
-def unbuilt_release(directory, text, version="v1"):
+def unbuilt_release(directory, text, version="v1", **target):
     """Return the release of the project `shop`. Its images are named `SERVICE.VERSION`, and share one base."""
-    compiled = Compiled(directory, text, allowances=Allowances(host_network=True))
+    compiled = Compiled(directory, text, allowances=Allowances(host_network=True), **target)
     native = compiled.native
     images = {}
     for name, container in native.images.items():

@@ -26,6 +26,7 @@ class PlannedCluster:
         self.broken_state = "failed"
         self.idle_nodes = []
         self.other_roles = {}
+        self.receivers = []
         self._is_written = is_written
         self._is_database = is_database
         self._releases = Releases(directory)
@@ -74,6 +75,7 @@ class PlannedCluster:
             "/v1/instances": view.instances,
             "/v1/placement": {"node1": NodeOffer(reported=True, labels={}, capacity={"memory": 2**30})},
             "/v1/problems": {"at": 0, "problems": []},
+            "/cantal/v1/alerts/receivers": {"receivers": self.receivers},
             "/v1/logs/shipped/shop": [],
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),
         }

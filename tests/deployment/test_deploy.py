@@ -92,7 +92,7 @@ def test_versions_count_up_within_a_day() -> None:
                 "version": "v1",
                 "update": {"from": "v1", "to": "v2", "step": "share 20%", "waits_for": "hold until 9:17"},
             },
-            Progress("share 20% to v2, waits for hold until 9:17"),
+            Progress("updating 20% of the instances to v2, waits for hold until 9:17"),
         ),
     ],
 )

@@ -22,8 +22,8 @@ class Shop:
         self.cluster = PlannedCluster(directory / "runtime", is_written=False, is_database=False)
         self._directory = directory
 
-    def deploy(self, image, options="", *, dry_run=False, follow=False):
-        text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{uploads: }}"
+    def deploy(self, image, options="", top_level="", *, dry_run=False, follow=False):
+        text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{uploads: }}\n{top_level}"
         self.release = unbuilt_release(self._directory, text, image)
         lines = []
         session = Session(
@@ -40,9 +40,53 @@ def shop(tmp_path, monkeypatch):
     return shop
 
 
-def test_they_are_printed_at_first_after_a_change_and_in_a_dry_run(shop):
-    assert "web: overlap" in shop.deploy("v1")
-    assert HEADING not in shop.deploy("v1") + shop.deploy("v2")
+@pytest.mark.parametrize(
+    ("options", "top_level", "update", "bad_release", "data"),
+    [
+        ("", "", "a new web starts before the old one stops.", "rolls them back automatically.", "has no volumes"),
+        (
+            UPLOADS,
+            "",
+            "a change to web pauses it.",
+            "safe for your data.",
+            "`uploads` is stored on one server, with no",
+        ),
+        (f"scale: 2, {STOP_FIRST.strip('`')}", "x-manor: {update: {watch: alert}}", "in turn", "not rolled back", "no"),
+    ],
+)
+def test_a_first_deployment_ends_with_three_sentences(shop, options, top_level, update, bad_release, data):
+    output = shop.deploy("v1", options, top_level)
+    assert HEADING not in output
+    summary = dict(line.split(": ", 1) for line in output.splitlines()[-3:])
+    assert update in summary["Updates"] and bad_release in summary["Bad releases"] and data in summary["Data"]
+    assert "Updates: " not in shop.deploy("v2", options, top_level)
+
+
+def test_the_summary_waits_for_the_first_deployment_that_succeeds(shop):
+    shop.cluster.broken_image = "web.v1"
+    with pytest.raises(DeployFailed) as failure:
+        shop.deploy("v1", follow=True)
+    assert "roll" not in str(failure.value)
+    assert "Updates: " in shop.deploy("v2")
+
+
+def test_a_later_deployment_lists_only_what_it_changes(shop):
+    shop.deploy("v1")
+    output = shop.deploy("v2", top_level="x-manor: {update: {watch: alert}}")
+    assert f"{HEADING} have changed\n  bad release   web: not rolled back\n" in output
+    assert "overlap" not in output and "node failure" not in output
+
+
+def test_a_guarantee_that_relies_on_alerts_says_if_nobody_gets_them(shop):
+    assert "nobody receives alerts" not in shop.deploy("v1", dry_run=True)
+    assert "nobody receives alerts" in shop.deploy("v1", UPLOADS, dry_run=True)
+    shop.cluster.receivers = [{"id": "chat"}]
+    assert "nobody receives alerts" not in shop.deploy("v1", UPLOADS, dry_run=True)
+
+
+def test_they_are_listed_after_a_change_and_in_a_dry_run(shop):
+    assert "web: overlap" in shop.deploy("v1", dry_run=True)
+    assert HEADING not in shop.deploy("v1") + shop.deploy("v1") + shop.deploy("v2")
     assert f"nothing has changed\n{HEADING}" in shop.deploy("v2", dry_run=True)
     assert "web: pause" in shop.deploy("v3", UPLOADS, dry_run=True)
     assert "web: pause" in shop.deploy("v3", UPLOADS)
@@ -54,7 +98,7 @@ def test_they_are_printed_at_first_after_a_change_and_in_a_dry_run(shop):
 
 
 def test_more_nodes_are_a_change_even_if_everything_stays_on_one(shop):
-    assert "the cluster has one node" in shop.deploy("v1", UPLOADS)
+    shop.deploy("v1", UPLOADS)
     shop.cluster.idle_nodes = ["node2", "node3"]
     assert "volumes keep web on node1" in shop.deploy("v2", UPLOADS)
     assert HEADING not in shop.deploy("v3", UPLOADS)

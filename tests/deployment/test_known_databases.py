@@ -68,4 +68,4 @@ def test_the_guarantees_of_a_rollback_to_the_old_name(tmp_path, options):
 
     (update,) = [found for found in plan.guarantees if found.topic is Topic.UPDATE and "db" in found.services]
     assert (update.effect, update.remedy) == (Effect.PAUSE, "")
-    assert update.detail.startswith("database")
+    assert update.detail.startswith("a database")

@@ -49,9 +49,9 @@ def report(virtual_clock):
 
 
 def test_without_the_flag_it_looks_once(report):
-    expected = "shop: the cluster keeps comparing v2 with v1; `manor releases` shows the verdict"
-    assert report(role("watching"), wait=False) == [expected]
-    assert "v1, but will not roll back by itself;" in report(role("watching", only_reports=True), wait=False)[0]
+    assert report(role("watching"), wait=False) == []
+    (line,) = report(role("watching", only_reports=True), wait=False)
+    assert "v2 will not be rolled back automatically; if it fails, `manor rollback -p shop`" in line
     assert report({"version": "v2"}, wait=False) == report(None, wait=False) == []
 
 

@@ -72,14 +72,15 @@ const GUARANTEES: Project["guarantees"] = [
     services: ["db"],
     effect: "only reported",
     detail: "a rollback would not undo changes to a volume",
-    remedy: "if old code can always use new data, at the top level: `x-manor: { update: { watch: rollback } }`",
+    remedy:
+      "if old code can always use new data, always roll back with the top-level `x-manor: { update: { watch: rollback } }`",
   },
   { topic: "node failure", services: ["seed", "web"], effect: "moved to another node" },
   {
     topic: "node failure",
     services: ["db"],
     effect: "down until the node returns",
-    detail: "the project depends on 1 node: volumes keep db on node3",
+    detail: "the project depends on 1 node\nvolumes keep db on node3",
     loss: "a lost disk costs seconds of writes to `data`",
     remedy:
       "if a node is lost: `manor backup restore shop --lost`\n" +

@@ -322,6 +322,7 @@ export class MockServer {
             ? ["idle", "system", "user"]
             : []
     return [
+      ["GET", at("/v1/alerts/receivers"), () => ({ receivers: [] })],
       [
         "GET",
         at("/v1/status"),

@@ -45,7 +45,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   )
   assert.match(
     await page.getByRole("region", { name: "Guarantees" }).innerText(),
-    /node dies\s+seed, web: moved to another node\s+db: down until the node returns \(.* volumes keep db on node3\)\s+a lost disk costs seconds of writes to data\s+if a node is lost: .*\nto fail over/,
+    /db: not rolled back\s[^]*Nobody receives alerts[^]*node dies\s+seed, web: moved to another node\s+db: down until the node returns\s+.*\nvolumes keep db on node3\s+a lost disk costs seconds of writes to data\s+if a node is lost: .*\nto fail over/,
   )
   assert.match(
     await page.getByRole("region", { name: "Restorable moments" }).innerText(),

@@ -39,6 +39,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
         variables: where those of a Compose project came from. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
+        new_values: by service, the variables and secret files with a value that the release before did not have.
     """
 
     deployer: str
@@ -56,6 +57,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     env_files: list[str] | None = None
     variables: list[VariableSource] | None = None
     guarantees: str | None = None
+    new_values: dict[str, list[str]] = {}
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin | None:

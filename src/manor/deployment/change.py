@@ -69,9 +69,14 @@ def warning_of_disruptions(session: Session, plans: Sequence[Plan]) -> Iterator[
 
     with contextlib.ExitStack() as warnings:
         warnings.enter_context(warning_of_kills(session.connection, session.note))
-        if replaced := [plan.project for plan in plans if plan.release or plan.services_to(Action.RESTART)]:
+        if replaced := [plan.project for plan in plans if _replaces_instances(plan)]:
             warnings.enter_context(warning_of_failed_requests(session.connection, replaced, session.warn))
         yield
+
+
+def _replaces_instances(plan: Plan) -> bool:
+    """Return whether it can disturb requests. A first deployment cannot: nothing has served them so far."""
+    return bool((plan.release and plan.release.replaces) or plan.services_to(Action.RESTART))
 
 
 def verify_plans(session: Session, changes: Sequence[Change], plans: Sequence[Plan], options: ChangeOptions) -> None:

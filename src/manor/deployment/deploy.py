@@ -15,7 +15,7 @@ from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.findings import Finding, Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
-from manor.deployment.plan.review import check_overrides
+from manor.deployment.plan.review import check_overrides, summarize_first_deployments
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
@@ -70,6 +70,7 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
 
         # Verify.
         verify_plans(session, changes, plans, options)
+    summarize_first_deployments(session, changes, plans)
     return new_versions(plans)
 
 

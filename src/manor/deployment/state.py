@@ -43,6 +43,11 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     pins: Mapping[str, VolumePin] = {}  # of the whole cluster
     nodes: Mapping[str, NodeInfo] = {}  # empty if the plan does not need them
 
+    @property
+    def has_release(self) -> bool:
+        """Whether it is deployed. The release that `manor run` makes before a first deployment does not count."""
+        return self.version is not None and self.release.setup_services is None
+
 
 def read_state(
     view: ClusterView, project: str, version: str | None = None, release: ReleaseSpec | None = None

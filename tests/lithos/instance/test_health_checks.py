@@ -340,7 +340,7 @@ def test_a_server_that_closes_its_port_without_accepting_is_not_ready(accepts, f
     )
     with server:
         done = asyncio.run(Prober(None, reset_first).run(RunProbe(web, record, web.readiness, is_health=False)))
-    assert done.failure == (failure and f"tcp probe {port}: {failure}")
+    assert done.failure == (failure and f"connection to port {port}: {failure}")
 
 
 def test_a_pre_stop_delay_is_published_before_the_term(machine: Machine) -> None:

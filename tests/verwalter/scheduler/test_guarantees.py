@@ -140,14 +140,14 @@ def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, opt
 @pytest.mark.parametrize(
     ("options", "ending"),
     [
-        (f"deploy: {{{STOP_FIRST}}}", "30 s, also for the rollback of a crash"),
+        (f"deploy: {{{STOP_FIRST}}}", "30 s\na new instance that crashes is rolled back while they wait"),
         (
             "volumes: [data:/data]",
-            "30 s, also for the rollback of a crash, or of a hang if that is safe",
+            "while they wait\none that hangs is rolled back if that is safe",
         ),
         (
             "deploy: {update_config: {order: stop-first, failure_action: pause}}",
-            "30 s; a failed update needs `manor rollback`",
+            "30 s\na failed update needs `manor rollback`",
         ),
     ],
 )
@@ -210,7 +210,7 @@ def test_the_suggested_line_changes_the_guarantee(tmp_path, project, topic, plac
     ("project", "nodes", "effect", "detail"),
     [
         (GATEWAY, 1, Effect.DOWN, "the cluster has one node"),
-        (GATEWAY, 2, Effect.DOWN, "two nodes do not fail over; `host-gateway` is whichever node runs it"),
+        (GATEWAY, 2, Effect.DOWN, "two nodes do not fail over\n`host-gateway` is whichever node runs it"),
         (("scale: 2", ""), 2, Effect.CONTINUES, ""),
         (("network_mode: host", ""), 3, Effect.MOVED, "listens only on whichever node runs it"),
     ],
@@ -280,8 +280,8 @@ def test_scattered_volumes_get_the_command_that_gathers_them(tmp_path, options, 
         facts.nodes[dead] = msgspec.structs.replace(facts.nodes[dead], state="dead")
     found = find_guarantees(ReleaseSpec.read(stateful_project(tmp_path, **options)), facts)
     (guarantee,) = (one for one in found if one.topic is Topic.NODE_FAILURE and "queue" in one.services)
-    assert guarantee.detail == "the project depends on 3 nodes: volumes keep web on n1; db on n2; queue on n3"
-    *gathering, restore, ceph = guarantee.remedy.splitlines()
+    assert guarantee.detail == "the project depends on 3 nodes\nvolumes keep web on n1; db on n2; queue on n3"
+    *gathering, restore, _, ceph = guarantee.remedy.splitlines()
     command = " && ".join(f"manor volumes move {move}" for move in moves)
     assert gathering == ([f"to bring them together: `{command}`"] if moves else [])
     assert "`manor backup restore shop --lost`" in restore and "Ceph (experimental)" in ceph
@@ -305,7 +305,7 @@ def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     release = unbuilt_release(tmp_path, DJANGO).metadata
     release["daemons"]["db"]["volume_mounts"]["/data"]["databases"] = ["/data"]
     first = promised(release, Topic.NODE_FAILURE)
-    assert first.detail == "the project depends on 1 node: volumes keep db, nginx and web on one node"
+    assert first.detail == "the project depends on 1 node\nvolumes keep db, nginx and web on one node"
     hosts = {"shop/data": "node1", "shop/uploads": "node2"}
     pins = {key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()}
     facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins)

@@ -59,8 +59,8 @@ def test_a_pause_keeps_the_phase():
     play = start_update("{steps: [{share: 50%, hold: manual}]}")
     after(play, 1)
     for action, shown in [
-        ("pause", "share 50% to v2, holding, paused"),
-        ("resume", "share 50% to v2, holding"),
+        ("pause", "updating 50% of the instances to v2, holding, paused"),
+        ("resume", "updating 50% of the instances to v2, holding"),
         ("revert", "rolling back to v1"),
         ("pause", "rolling back to v1, paused"),
     ]:

@@ -145,6 +145,9 @@ export type Peer = {
   last_heard: number | null
 }
 export const status = (): Resource<CantalStatus> => read("the status", `${base}/v1/status`)
+
+export const receivers = (): Resource<{ receivers: unknown[] }> =>
+  read("the alert receivers", `${base}/v1/alerts/receivers`)
 export const peers = (): Resource<{ now: number; id: string; peers: Peer[] }> => read("peers", `${base}/v1/peers`)
 
 /** Names for completion: of metrics, of labels, of a label's values. */

@@ -595,6 +595,7 @@ export type Origin = {
   env_files?: Array<string> | null
   variables?: Array<VariableSource> | null
   guarantees?: string | null
+  new_values?: Record<string, Array<string>>
 }
 
 export type OutputLine = {

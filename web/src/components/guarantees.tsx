@@ -1,5 +1,7 @@
 /** What happens to a project's services in an update, after a bad release, and if a node dies. */
-import type { Guarantee, Topic } from "../api/types.ts"
+import { receivers } from "../api/cantal.ts"
+import { useData } from "../api/polling.ts"
+import type { Effect, Guarantee, Topic } from "../api/types.ts"
 import { Prose } from "./prose.tsx"
 
 const TOPICS: Record<Topic, string> = {
@@ -8,7 +10,12 @@ const TOPICS: Record<Topic, string> = {
   "node failure": "If a service’s node dies",
 }
 
+/** With these effects, a bad release may stay until somebody acts on its alert. */
+const ALERTING: Effect[] = ["only reported", "rolled back if that is safe"]
+
 export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
+  const reliesOnAlerts = guarantees.some(({ effect }) => ALERTING.includes(effect))
+  const lacksReceivers = useData(reliesOnAlerts ? receivers() : null)?.receivers.length === 0
   if (guarantees.length === 0) return null
   return (
     <section aria-labelledby="guarantees">
@@ -22,6 +29,11 @@ export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
               .map((guarantee) => (
                 <Outcome key={guarantee.services[0]} {...guarantee} />
               ))}
+            {topic === "bad release" && lacksReceivers && (
+              <dd>
+                <Prose text="Nobody receives alerts. Run `manor alerts add URL`." />
+              </dd>
+            )}
           </div>
         ))}
       </dl>
@@ -32,8 +44,12 @@ export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
 function Outcome({ services, effect, detail, loss, remedy }: Guarantee) {
   return (
     <dd class="breaks">
-      {services.join(", ")}: <strong>{effect}</strong>
-      {detail && <Prose text={` (${detail})`} />}
+      {services.join(", ")}: <strong>{effect === "only reported" ? "not rolled back" : effect}</strong>
+      {detail && (
+        <div class="small">
+          <Prose text={detail} />
+        </div>
+      )}
       {loss && (
         <div class="small">
           <Prose text={loss} />

@@ -16,6 +16,7 @@ import msgspec
 
 from manor.cli.runner import Command, Context, Parser
 from manor.client.clocks import compare_with_this_computer
+from manor.client.conditions.rollout_status import describe_step
 from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy, group_problems
 from manor.client.tables import plain
@@ -178,9 +179,9 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
 def _describe_update(update: Update) -> str:
     match update.phase:
         case Phase.PROGRESSING:
-            text = f"{update.step or ''} to {update.to}"
+            text = describe_step(update.step, update.to)
         case Phase.HOLDING | Phase.SWITCHED | Phase.MIGRATING:
-            text = f"{update.step or ''} to {update.to}, {update.phase}"
+            text = f"{describe_step(update.step, update.to)}, {update.phase}"
         case Phase.REVERTING:
             text = f"rolling back to {update.from_}"
     return f"{text}, paused" if update.paused else text

@@ -27,6 +27,10 @@ def _time(moment_ms: int) -> str:
     return f"{datetime.fromtimestamp(moment_ms // 1000).astimezone():%Y-%m-%d %H:%M}"
 
 
+def _outcome(verdict: Verdict) -> str:
+    return "ended by the next release" if verdict.outcome == "superseded" else verdict.outcome
+
+
 def _row(release: ReleaseInfo) -> tuple[str, ...]:
     result = f"{release.result} ({release.reason})" if release.reason else release.result
     if release.result == "replaced" and not release.kept:
@@ -34,7 +38,7 @@ def _row(release: ReleaseInfo) -> tuple[str, ...]:
     changes = [str(change) for change in release.changes or ()]
     if len(changes) > _CHANGES_MAX:
         changes[_CHANGES_MAX:] = [f"{len(changes) - _CHANGES_MAX} more"]
-    outcome = result, release.verdict.outcome if release.verdict else "-", ", ".join(changes) or "-"
+    outcome = result, _outcome(release.verdict) if release.verdict else "-", ", ".join(changes) or "-"
     origin = release.origin
     if origin is None:
         return release.version, "-", "-", "-", *outcome
@@ -58,10 +62,10 @@ def _describe_history(release: ReleaseInfo) -> Iterator[str]:
 def _describe_verdict(verdict: Verdict) -> Iterator[str]:
     until = f" until {_time(verdict.until)}" if verdict.outcome == "watching" and verdict.until else ""
     reason = f"; {verdict.reason}" if verdict.reason else ""
-    yield f"{verdict.version} compared with {verdict.compared_with}: {verdict.outcome}{until}{reason}"
+    yield f"{verdict.version} compared with {verdict.compared_with}: {_outcome(verdict)}{until}{reason}"
     yield from (f"  {evidence}" for evidence in verdict.evidence)
     if verdict.kept_because:
-        yield f"  the watch only reported it, because {verdict.kept_because}"
+        yield f"  it was not rolled back, because {verdict.kept_because}"
 
 
 def _fetch(context: Context) -> list[ReleaseInfo]:

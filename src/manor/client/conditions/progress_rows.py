@@ -189,7 +189,10 @@ def _new_instance_rows(
     unready = [instance for instance in new if instance.state != "ready"]
     restarted = [instance.node for instance in new if instance.restarts]
     error = next((instance.error for instance in unready if instance.error), None)
-    if error is not None or not (unready or restarted):
+    if restarted:
+        # Its exit is the cause. That the next start has not passed a check yet says nothing.
+        service.error = next((instance.error for instance in unready if instance.state != "starting"), None)
+    elif error is not None or not unready:
         service.error = error
     if error is None:
         service.error_since = None

@@ -44,6 +44,7 @@ class Trouble(msgspec.Struct, frozen=True):
     processes: Sequence[str] = ()
     remedy: str = ""
     is_final: bool = False
+    symptoms: Sequence[str] = ()  # such as a failing health check; they follow the output
 
 
 class Rollout:
@@ -269,16 +270,14 @@ class _Project:
             return Trouble(self.name, cause, services, remedy, is_final=True)
         if role.version in (None, self.version) or (failed is not None and failed.manual):
             return Trouble(self.name, cause, is_final=True)
-        for service, error in self._services.errors.items():
-            if error not in cause:
-                cause += f"\n    {service}: {error}"
+        symptoms = [f"{service}: {error}" for service, error in self._services.errors.items() if error not in cause]
         outcome = self._describe_outcome(role)
         if migrations := self._services.completed_jobs(role):
             outcome += f" What {', '.join(migrations)} did to the data is not undone."
         remedy = f"{outcome} {self._advise()}"
         if failed is not None and failed.dead_nodes:
             remedy = f"{outcome} Start {name_nodes(failed.dead_nodes)} and try again; `manor status` has alternatives."
-        return Trouble(self.name, cause, (failed and failed.entries) or [""], remedy, is_final=True)
+        return Trouble(self.name, cause, (failed and failed.entries) or [""], remedy, is_final=True, symptoms=symptoms)
 
     def _describe_outcome(self, role: RoleInfo) -> str:
         """Return what was observed of a project whose update has failed."""

@@ -30,7 +30,7 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *,
     if update := role.update:
         waits = f", waits for {update.waits_for}" if update.waits_for else ""
         percent = int(update.percent) if isinstance(update.percent, int | float) else None
-        return Progress(f"{update.step or 'updating'} to {version}{waits}{trouble}", percent)
+        return Progress(f"{describe_step(update.step, version)}{waits}{trouble}", percent)
     if role.version != version:
         return Progress(f"waits for {version} to begin{trouble}")
     missing = "".join(f"; `{daemon}` is declared, but {why}" for daemon, why in role.missing_daemons.items())
@@ -46,6 +46,18 @@ def summarize(role: RoleInfo, version: str, problems: Sequence[Problem] = (), *,
         return Progress(f"{version}, only scheduled jobs", 100, done=True)
     completed = f" ({role.completed} completed)" if role.completed else ""
     return Progress(f"{version}, {role.ready} of {role.wanted} ready{completed}{missing}", 100, done=True)
+
+
+def describe_step(step: str | None, version: str) -> str:
+    """Put an update's `step` into words. The API gives it as `run JOB` or `share PERCENT`."""
+    match (step or "").split():
+        case [] | ["share", "100%"]:
+            return f"updating to {version}"
+        case ["share", share]:
+            return f"updating {share} of the instances to {version}"
+        case ["run", job]:
+            return f"running {job} for {version}"
+    return f"{step} to {version}"  # that of a custom scheduler
 
 
 def _find_failure(role: RoleInfo, version: str, option: str) -> Progress | None:
@@ -86,7 +98,10 @@ def format_problems(role: RoleInfo, name: str | None, problems: Sequence[Problem
     crashing = {problem.subject for problem in own if problem.kind == Kind.CRASH_LOOP}
     for problem in problems:
         is_symptom = problem.kind == Kind.NOT_READY and problem.subject in crashing
-        if (problem.role == name and not is_symptom) or (problem.role is None and problem.severity == "critical"):
+        if problem.role == name and problem.kind == Kind.CRASH_LOOP:
+            # Its remedy is to read the output, which follows.
+            found.append(problem.message.removeprefix(f"{name}: "))
+        elif (problem.role == name and not is_symptom) or (problem.role is None and problem.severity == "critical"):
             found.append(f"{problem.message}; {problem.remedy}")
     return "".join(f"\n    {text}" for text in found[:PROBLEMS_MAX])
 

@@ -43,10 +43,11 @@ class NotWorse(msgspec.Struct, frozen=True):
         verdict = role.verdict
         if verdict is None or verdict.version != self.version:
             return Done([])
+        if verdict.outcome == "watching" and verdict.only_reports:
+            advice = f"if it fails, `manor rollback -p {self.project}` returns to the release before"
+            return Done([f"{self.project}: {self.version} will not be rolled back automatically; {advice}"])
         if verdict.outcome == "watching":
-            comparison = f"{self.version} with {verdict.compared_with}{_describe_limit(verdict)}"
-            advice = "`manor releases` shows the verdict"
-            return Done([f"{self.project}: the cluster keeps comparing {comparison}; {advice}"])
+            return Done([])
         return _conclude(self.project, verdict, [])
 
 

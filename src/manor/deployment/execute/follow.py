@@ -96,6 +96,7 @@ class _Follower:
         lines = process_log_lines(
             self._session.connection.agent, trouble.role, role.nodes, trouble.processes, self._since_ms
         )
+        lines += "".join(f"\n    {visible(symptom)}" for symptom in trouble.symptoms)
         warning = self._check_schema(trouble.role, role) if trouble.is_final else None
         return "\n".join(filter(None, [f"{trouble.role}: {cause}{lines}", trouble.remedy, warning]))
 

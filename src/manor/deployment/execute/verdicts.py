@@ -16,7 +16,7 @@ from manor.http.client import ClientError
 
 
 def check_verdicts(session: Session, targets: Mapping[str, str]) -> None:
-    """Say which versions are still watched. Raises DeployFailed for a bad one."""
+    """Say which versions the cluster would not roll back. Raises DeployFailed for a bad one."""
     for name, version in targets.items():
         with contextlib.suppress(ClientError):  # the deployment itself has succeeded
             lines = session.connection.wait(

@@ -35,6 +35,7 @@ from manor.model.rules.pacing import stops_first
 from manor.model.rules.releases import declared_role
 from manor.model.rules.role import RoleRound, daemon_setup
 from manor.model.versions import version_key
+from manor.model.views.compose import compose_key
 from manor.model.views.guarantees import find_guarantees
 from manor.vagga.steps.image_config import is_image_volume
 from manor.volumes.hazards import find_hazards, find_idle_volume_hazards
@@ -174,6 +175,8 @@ def _update_steps(
         else:
             yield ServiceStep(Action.KEEP_COUNT, name, before=manual_count, after=after.instances)
     options = _changed_options(before, after, *covered)
+    if state.release.project is not None:
+        options = tuple(map(compose_key, options))
     if options:
         yield ServiceStep(Action.CONFIGURE, name, options=options)
 

@@ -1,11 +1,15 @@
-"""Compare a release with the cluster: whether it runs already, and what would be uploaded."""
+"""Compare a release with the cluster: whether it runs already, which values are new, and what would be uploaded."""
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from manor.client.wait import retry
 from manor.delivery.releases import equivalent_encodings
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client, Refused
+from manor.lithos.formats.container import SecretFile
+from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 
 
@@ -29,6 +33,26 @@ def _is_stored(agent: Client, path: str, text: bytes) -> bool:
             return False
         raise
     return True
+
+
+def record_new_values(release: BuiltRelease, running: ReleaseSpec) -> ReleaseSpec:
+    """Return the release with the names of its changed variables and secret files in its origin.
+
+    Their values are encrypted inside the images, where `manor releases` cannot compare them.
+    """
+    spec = release.spec
+    known = running.encrypted or {}
+    ciphertexts = [text for fingerprint, text in (spec.encrypted or {}).items() if fingerprint not in known]
+    if spec.origin is None or not ciphertexts:
+        return spec
+    existing = {name: record for name, record in spec.services.items() if name in running.services}
+    new_values = {}
+    for service in release.built(existing):
+        config = service.config
+        files = {path: mount.text for path, mount in config.volumes.items() if isinstance(mount, SecretFile)}
+        if names := [name for name, text in {**config.secret_environ, **files}.items() if text in ciphertexts]:
+            new_values[service.name] = names
+    return replace(spec, origin=replace(spec.origin, new_values=new_values))
 
 
 def describe_uploads(agent: Client, release: BuiltRelease) -> list[str]:

@@ -13,7 +13,7 @@ from msgspec import structs
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.release_diff import differs
+from manor.deployment.plan.release_diff import differs, record_new_values
 from manor.deployment.plan.steps import Action, Plan, ReleaseStep, ServiceStep, Wanted
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease, DeployFailed
@@ -129,7 +129,7 @@ def _release_step(change: Change, plan: Plan, step: ReleaseStep) -> ReleaseStep:
         return structs.replace(step, version=step.rollback_to, had_routes=step.had_routes or not running)
     from manor.deployment.plan.guarantees import record_shown
 
-    spec = record_shown(change.state, change.built.spec, plan.guarantees)
+    spec = record_shown(change.state, record_new_values(change.built, running), plan.guarantees)
     return structs.replace(step, built=change.built.with_spec(spec))
 
 

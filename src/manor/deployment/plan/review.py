@@ -16,7 +16,7 @@ from manor.deployment.plan.steps import Plan
 from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
-from manor.http.client import Client
+from manor.http.client import Client, ClientError
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import manual_counts
 
@@ -56,11 +56,35 @@ def _show_schema_change(session: Session, project: str, target: str) -> None:
 
 
 def _show_guarantees(session: Session, change: Change, plan: Plan, *, always: bool) -> None:
-    from manor.deployment.plan.guarantees import are_news, describe_guarantees
+    from manor.deployment.plan.guarantees import describe_guarantees, describe_news, find_news
 
-    if always or are_news(change.state, plan.guarantees):
-        for line in describe_guarantees(plan.project, plan.guarantees):
-            session.display.say(visible(line))
+    shown = plan.guarantees if always else find_news(change.state, plan.guarantees)
+    if not shown:
+        return
+    for line in describe_guarantees(plan.project, shown) if always else describe_news(plan.project, shown):
+        session.display.say(visible(line))
+    if any(guarantee.relies_on_alerts for guarantee in shown) and _lacks_receivers(session.connection.agent):
+        session.display.say("note: nobody receives alerts; run `manor alerts add URL`")
+
+
+def _lacks_receivers(agent: Client) -> bool:
+    """Return whether the cluster is known to have no alert receiver."""
+    try:
+        return agent.get("/cantal/v1/alerts/receivers", dict[str, object]).get("receivers") == []
+    except ClientError:
+        return False
+
+
+def summarize_first_deployments(session: Session, changes: Sequence[Change], plans: Sequence[Plan]) -> None:
+    """Sum up the guarantees of each project that has come up for the first time, also after a failed attempt."""
+    for change, plan in zip(changes, plans, strict=True):
+        state = change.state
+        has_served = state.has_release and (state.history or change.role.ready >= change.role.wanted)
+        if plan.guarantees and change.built is not None and not has_served:
+            from manor.deployment.plan.guarantees import summarize_guarantees
+
+            for line in summarize_guarantees(state, change.built.spec, plan.guarantees):
+                session.display.say(visible(line))
 
 
 def _describe(agent: Client, changes: Sequence[Change], plans: Sequence[Plan]) -> Iterator[str]:

@@ -250,9 +250,14 @@ class Probe(msgspec.Struct, frozen=True, kw_only=True):
 
     def describe(self) -> str:
         """Return the probe's name in error messages."""
-        kind = next(kind for kind in PROBE_KINDS if getattr(self, kind) is not None)
-        value = self.http.port + self.http.path if self.http else getattr(self, kind)
-        return f"{kind} probe {value if isinstance(value, str) else json.dumps(value)}"
+        if self.exec is not None:
+            words = self.exec[2:] if tuple(self.exec[:2]) == ("/bin/sh", "-c") else self.exec
+            return f"health check {json.dumps(' '.join(words))}"
+        if self.http is not None:
+            return f"request for {self.http.path} on port {self.http.port}"
+        if self.tcp is not None:
+            return f"connection to port {self.tcp}"
+        return "wait for READY=1" if self.file is None else f"check of the file {self.file}"
 
 
 # --- the file ---------------------------------------------------------------------------------------------------------

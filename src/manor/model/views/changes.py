@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Literal
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, Literal
 
 import msgspec
 
+from manor.delivery.origin import origin_of
+from manor.delivery.project_section import PROJECT_KEY, read_project_section
 from manor.model.schedule import found_at
-from manor.model.views.compose import SOURCE_KEY
+from manor.model.views.compose import SOURCE_KEY, compose_key
+
+_NAMES_MAX: Final = 5
 
 
 class ServiceChange(msgspec.Struct, frozen=True, kw_only=True):
@@ -27,27 +31,37 @@ def list_changes(old: object, new: object) -> list[ServiceChange]:
 
     Release files are free-form, so a part of an unexpected type counts as absent.
     """
+    origin = origin_of(_section(new))
+    new_values = {} if origin is None else origin.new_values
+    is_compose = read_project_section(found_at(new, PROJECT_KEY)) is not None
     changes: list[ServiceChange] = []
     for kind in ("daemons", "commands"):
         before = _section(old, kind)
         after = _section(new, kind)
         for name in sorted(before.keys() | after.keys()):
             if name in before and name in after:
-                changes += _image_changes(name, before[name], after[name])
-                changes += _option_changes(name, _section(old, "role", kind, name), _section(new, "role", kind, name))
+                changes += _image_changes(name, before[name], after[name], new_values.get(name, ()))
+                old_options = _section(old, "role", kind, name)
+                new_options = _section(new, "role", kind, name)
+                changes += _option_changes(name, old_options, new_options, is_compose=is_compose)
             else:
                 changes.append(ServiceChange(service=name, kind="added" if name in after else "removed"))
     return changes
 
 
-def _image_changes(name: str, old: object, new: object) -> Iterator[ServiceChange]:
+def _image_changes(name: str, old: object, new: object, new_values: Sequence[str]) -> Iterator[ServiceChange]:
     if any(found_at(old, key) != found_at(new, key) for key in ("image", "config")):
         old_tag, new_tag = (found_at(process, SOURCE_KEY, "image") for process in (old, new))
-        detail = f"{old_tag} to {new_tag}" if old_tag and new_tag and old_tag != new_tag else None
-        yield ServiceChange(service=name, kind="updated", detail=detail)
+        details = [f"{old_tag} to {new_tag}"] if old_tag and new_tag and old_tag != new_tag else []
+        details += new_values[:_NAMES_MAX]
+        if len(new_values) > _NAMES_MAX:
+            details.append(f"{len(new_values) - _NAMES_MAX} more")
+        yield ServiceChange(service=name, kind="updated", detail=", ".join(details) or None)
 
 
-def _option_changes(name: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iterator[ServiceChange]:
+def _option_changes(
+    name: str, old: Mapping[str, Any], new: Mapping[str, Any], *, is_compose: bool
+) -> Iterator[ServiceChange]:
     options = {option for option in old.keys() | new.keys() if old.get(option) != new.get(option)}
     old_count, new_count = (str(declared.get("instances", 1)) for declared in (old, new))
     if old_count.isdigit() and new_count.isdigit():
@@ -55,7 +69,8 @@ def _option_changes(name: str, old: Mapping[str, Any], new: Mapping[str, Any]) -
         if old_count != new_count:
             yield ServiceChange(service=name, kind="scaled", detail=f"{old_count} to {new_count}")
     if options:
-        yield ServiceChange(service=name, kind="reconfigured", detail=", ".join(sorted(options)))
+        keys = map(compose_key, options) if is_compose else options
+        yield ServiceChange(service=name, kind="reconfigured", detail=", ".join(sorted(keys)))
 
 
 def _section(release: object, *path: str) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""Recognise a Compose project in a schedule, and list the images of its services."""
+"""Recognise a Compose project in a schedule, list the images of its services, and name options in its words."""
 
 from __future__ import annotations
 
@@ -9,6 +9,19 @@ from manor.model.schedule_parts import Schedule
 
 SERVICE_CONFIG: Final = "/config/service.yaml"  # in the image of every Compose service
 SOURCE_KEY: Final = "source"  # of a daemon or command in a release
+_COMPOSE_KEYS: Final = {  # by a daemon's or command's option, where the names differ
+    "after": "depends_on",
+    "args": "command",
+    "instances": "replicas",
+    "listen": "expose",
+    "publish": "ports",
+    "update-order": "update_config",
+}
+
+
+def compose_key(option: str) -> str:
+    """Return what a Compose file calls an option of a daemon or command."""
+    return _COMPOSE_KEYS.get(option, option)
 
 
 def is_compose_project(schedule: Schedule, role: str) -> bool:

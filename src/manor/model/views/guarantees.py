@@ -32,8 +32,9 @@ from manor.volumes.pin import VolumePin
 
 STOP_FIRST: Final = "`deploy: { update_config: { order: stop-first } }`"
 _START_FIRST: Final = "`deploy: { update_config: { order: start-first } }`"
-_ROLL_BACK: Final = "`x-manor: { update: { watch: rollback } }`"
+_ROLL_BACK: Final = "always roll back with the top-level `x-manor: { update: { watch: rollback } }`"
 _REPLICATE: Final = "`x-manor: { replicated: true }`"
+_STAYS: Final = "the release stays, with an alert and a problem in `manor status`"
 NODES_TO_FAIL_OVER: Final = 3  # with fewer, the survivors are no majority
 
 
@@ -62,12 +63,17 @@ class Guarantee(Struct, frozen=True):
     topic: Topic
     services: tuple[str, ...]
     effect: Effect
-    detail: str = ""  # the reason, or a consequence
+    detail: str = ""  # the reasons and consequences, one on each line
     remedy: str = ""  # what changes the effect, one way on each line
     uses_host: bool = False  # the services depend on their node, yet nothing keeps them on it
     max_wait_s: int = 0  # of a new connection during a pause
     node_count: int = 0  # of the nodes that the project depends on, if constraints or volumes hold these services
     loss: str = ""  # how much of their volumes is gone with their node's disk
+
+    @property
+    def relies_on_alerts(self) -> bool:
+        """Whether a bad release may stay until somebody acts on its alert."""
+        return self.effect in (Effect.REPORTED, Effect.ROLLED_BACK_IF_SAFE)
 
 
 class ClusterFacts(Struct, frozen=True, kw_only=True):
@@ -77,6 +83,12 @@ class ClusterFacts(Struct, frozen=True, kw_only=True):
     pins: Mapping[str, VolumePin] = {}
     databases: Mapping[str, str] = {}  # service -> its database's volume
     manual_counts: Mapping[str, int | None] = {}
+
+    @property
+    def has_backups(self) -> bool:
+        """Whether `manor backup enable` has been run."""
+        reports = [node.report.backups for node in self.nodes.values() if node.report and node.report.backups]
+        return any(report.is_enabled or report.due for report in reports)
 
 
 class _Outcome(NamedTuple):
@@ -115,6 +127,12 @@ def find_doubled_workers(release: ReleaseSpec, facts: ClusterFacts) -> list[str]
     """Return the workers that have one instance, except during an update."""
     project = _read_project(release, facts)
     return [] if project is None else project.doubled_workers
+
+
+def find_local_volumes(release: ReleaseSpec, facts: ClusterFacts) -> list[str]:
+    """Return the services' volumes that are stored on a single node."""
+    project = _read_project(release, facts)
+    return [] if project is None else sorted(project.local_pins(project.services))
 
 
 def _read_project(release: ReleaseSpec, facts: ClusterFacts) -> _Project | None:
@@ -167,7 +185,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         if not pacing.stops_first(role, service):
             remedy = ""
             if self.doubled_workers:
-                workers = _listed([f"`{name}`" for name in self.doubled_workers], "or")
+                workers = join_names([f"`{name}`" for name in self.doubled_workers], "or")
                 remedy = f"if only one {workers} may run at a time: {STOP_FIRST}"
             return _Outcome(Effect.OVERLAP, "the new instance starts before the old one stops", remedy)
         reason, remedy = self._why_stopped_first(service)
@@ -177,22 +195,23 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return _Outcome(Effect.IN_TURN, reason, remedy)
         max_wait_s = role.versions.usable[role.state.version].max_wait_s
         if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
-            return _Outcome(Effect.PAUSE, f"{reason}; new connections fail", remedy)
-        detail = f"{reason}; new connections wait up to {max_wait_s} s{self._describe_failed_start(service)}"
+            return _Outcome(Effect.PAUSE, f"{reason}\nnew connections fail", remedy)
+        detail = f"{reason}\nnew connections wait up to {max_wait_s} s\n{self._describe_failed_start(service)}"
         return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
 
     def _describe_failed_start(self, service: str) -> str:
-        """Return the end of a pause's detail: what happens if the successor does not become ready."""
+        """Return what happens if a paused service's successor does not become ready."""
         role = self.role
         if role.declaration.update.on_failure == "pause":
-            return "; a failed update needs `manor rollback`"
+            return "a failed update needs `manor rollback`"
         process = role.released_daemon(service, role.state.slot)
         may_convert_data = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
+        on_crash = "a new instance that crashes is rolled back while they wait"
         if not may_convert_data:
-            return ", also for the rollback of a crash"
+            return on_crash
         if self._is_observable(service):
-            return ", also for the rollback of a crash, or of a hang if that is safe"
-        return ", also for the rollback of a crash; a new image that hangs needs `manor rollback`"
+            return f"{on_crash}\none that hangs is rolled back if that is safe"
+        return f"{on_crash}\na new image that hangs needs `manor rollback`"
 
     def _is_observable(self, service: str) -> bool:
         """Return whether an observation of the data can show that the rollback of this service is safe."""
@@ -204,17 +223,18 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         """Return the reason and the remedy."""
         cause = pacing.pause_cause(self.role, service)
         if cause is pacing.PauseCause.ONE_WRITER:
-            return "database, whose open connections break", ""
+            return "a database stops before its successor starts\nopen connections break", ""
         if service in self.section.host_network or self._network_anchors(service):
             return "`network_mode` leaves no ports for a second instance", ""
         if cause is pacing.PauseCause.WRITES_VOLUME:
-            return "writable volume", f"if two instances can share the files, as with uploads: {_START_FIRST}"
-        return "set to stop first", ""
+            remedy = f"if two instances can share the files, as with uploads: {_START_FIRST}"
+            return "the old instance stops first, because it writes to a volume", remedy
+        return "the old instance is set to stop first", ""
 
     def on_bad_release(self, service: str) -> _Outcome:
         role = self.role
         settings = watch_policy.watch_settings(role, role.state.version)
-        remedy = f"if old code can always use new data, at the top level: {_ROLL_BACK}"
+        remedy = f"if old code can always use new data, {_ROLL_BACK}"
         if settings is None:
             return _Outcome(Effect.UNWATCHED, "`watch` is `off`", remedy)
         risk = watch_policy.data_risk(role, role.state.slot, [service])
@@ -223,15 +243,20 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         setting = watch_policy.why_only_reported(role, settings, None)
         migration = watch_policy.first_migration(role)
         if setting is not None:
-            return _Outcome(Effect.REPORTED, setting, remedy)
+            return _Outcome(Effect.REPORTED, f"{setting}\n{_STAYS}", remedy)
         lasting = "changes to a volume"
         if migration is not None:
             lasting = f"`{migration}`"
-            remedy = f"if migrations are backward-compatible, at the top level: {_ROLL_BACK}"
+            remedy = f"if migrations are backward-compatible, {_ROLL_BACK}"
         if self._is_observable(service):
-            condition = "the project's own databases keep their schema, and its base image and existing files stay"
-            return _Outcome(Effect.ROLLED_BACK_IF_SAFE, f"{condition}; otherwise only reported", remedy)
-        return _Outcome(Effect.REPORTED, f"unless it crashes at once; a rollback would not undo {lasting}", remedy)
+            detail = (
+                "the project's own databases must have the same schema as before\n"
+                "the service's base image and existing files must be unchanged\n"
+                f"otherwise {_STAYS}"
+            )
+            return _Outcome(Effect.ROLLED_BACK_IF_SAFE, detail, remedy)
+        detail = f"a rollback would not undo {lasting}\n{_STAYS}\none that crashes at once is still rolled back"
+        return _Outcome(Effect.REPORTED, detail, remedy)
 
     def on_node_failure(self, service: str) -> _Outcome:
         nodes = self.facts.nodes
@@ -241,7 +266,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         if len(eligible) == 1:
             detail = f"`deploy.placement` allows only {eligible[0]}"
             if self._node_count > 1:
-                detail += f"; {self._dependence}"
+                detail += f"\n{self._dependence}"
             return _Outcome(Effect.DOWN, detail, node_count=self._node_count)
         group = self._volume_group(service)
         if self._is_anchored(service):
@@ -277,7 +302,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         else:
             return outcome
         remedy = "to stay on one: `deploy: { placement: { constraints: [node.hostname == NAME] } }`"
-        return _Outcome(outcome.effect, "; ".join(filter(None, (outcome.detail, caveat))), remedy, uses_host=True)
+        return _Outcome(outcome.effect, "\n".join(filter(None, (outcome.detail, caveat))), remedy, uses_host=True)
 
     @cached_property
     def _pinned_outcome(self) -> _Outcome:
@@ -286,11 +311,11 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         for service in filter(self._is_pinned, self.services):
             services_on[self._place_of(service)].append(service)
         known = sorted(services_on.keys() & self._certain_hosts)
-        places = [f"{_listed(services_on.pop(host))} on {host}" for host in known]
+        places = [f"{join_names(services_on.pop(host))} on {host}" for host in known]
         for services in services_on.values():
-            places.append(f"{_listed(services)} on {'another' if places else 'one'} node")
+            places.append(f"{join_names(services)} on {'another' if places else 'one'} node")
         remedies = [self._advise_moves(), self._advise_restore(), self._advise_replication()]
-        detail = f"{self._dependence}: volumes keep {'; '.join(places)}"
+        detail = f"{self._dependence}\nvolumes keep {'; '.join(places)}"
         return _Outcome(Effect.DOWN, detail, "\n".join(filter(None, remedies)), node_count=self._node_count)
 
     @cached_property
@@ -341,13 +366,12 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         return command and f"to bring them together: `{command}`"
 
     def _advise_restore(self) -> str:
-        nodes = self.facts.nodes.values()
         steps = f"`manor backup restore {self.section.name} --lost`"
-        if len(nodes) < NODES_TO_FAIL_OVER:
+        if len(self.facts.nodes) < NODES_TO_FAIL_OVER:
             steps = f"`manor node forget NODE`, then {steps}"
-        reports = [node.report.backups for node in nodes if node.report and node.report.backups]
-        has_backups = any(report.is_enabled or report.due for report in reports)
-        return f"if a node is lost: {steps}{'' if has_backups else '; it needs backups, see `manor backup enable`'}"
+        if not self.facts.has_backups:
+            steps += "\nit needs backups: `manor backup enable`"
+        return f"if a node is lost: {steps}"
 
     def _advise_replication(self) -> str:
         nodes = self.facts.nodes.values()
@@ -356,7 +380,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             steps.append("a third node")
         if not any(node.report and node.report.storage for node in nodes):
             steps.append("`manor storage enable`")
-        return f"to fail over with Ceph (experimental): {_listed([*steps, f'named volumes with {_REPLICATE}'])}"
+        return f"to fail over with Ceph (experimental): {join_names([*steps, f'named volumes with {_REPLICATE}'])}"
 
     def _count(self, service: str) -> int:
         """Return the instances, or the nodes of a global service."""
@@ -402,6 +426,7 @@ def _meets(host: str, node: NodeInfo, rules: Iterable[str]) -> bool:
     return all(holds(rule, host, labels) for rule in rules)
 
 
-def _listed(names: Sequence[str], conjunction: str = "and") -> str:
+def join_names(names: Sequence[str], conjunction: str = "and") -> str:
+    """Return `a`, `a and b` or `a, b and c`."""
     *others, last = names
     return f"{', '.join(others)} {conjunction} {last}" if others else last
