@@ -5,18 +5,14 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import gzip
-import marshal
 import os
 import re
-import struct
 import tempfile
 import time
-import warnings
 import zlib
 from collections.abc import Iterator, Mapping
 from email.utils import formatdate
 from hashlib import blake2b
-from importlib.util import MAGIC_NUMBER
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +20,7 @@ import msgspec
 
 from manor.features import Feature
 from manor.kernel.files import write_whole
-from manor.packaging import manuals, sources
+from manor.packaging import bytecode, manuals, sources
 from manor.packaging.archive import MTIME, File, Layer, pack_deb, pack_layer
 from manor.packaging.sources import PACKAGE, SHARE
 from manor.packaging.targets import (
@@ -55,7 +51,7 @@ with importing():
 sys.exit({function}())
 """
 MODES: Final = {"etc/sudoers.d/manor": 0o440}
-LAYER_FORMAT: Final = 1  # part of the cache key: raise it when the dependency layer is laid out differently
+LAYER_FORMAT: Final = 2  # part of the cache key: raise it when the dependency layer is laid out differently
 UNUSED_LAYER_KEPT_S: Final = 30 * 86_400
 
 
@@ -221,15 +217,11 @@ def _dependency_layer(target: Target) -> Layer:
 
 
 def _with_bytecode(files: dict[str, File], target: Target, mtime: int) -> dict[str, File]:
-    """Add .pyc files (PEP 552) if this interpreter can write the target's; otherwise postinst compiles on the node."""
+    """Add .pyc files if this interpreter can write the target's; otherwise postinst compiles on the node."""
     if target.python != THIS_PYTHON:
         return files
-    compiled = {}
-    for name, file in files.items():
-        if name.endswith(".py") and "/manor/share/" not in name:
-            with warnings.catch_warnings(action="ignore"):
-                code = compile(file.content, f"/{name}", "exec", dont_inherit=True, optimize=0)
-            directory, _, module = name.removesuffix(".py").rpartition("/")
-            content = MAGIC_NUMBER + struct.pack("<III", 0, mtime, len(file.content)) + marshal.dumps(code)
-            compiled[f"{directory}/__pycache__/{module}.cpython-{target.python.replace('.', '')}.pyc"] = File(content)
-    return files | compiled
+    return files | {
+        bytecode.bytecode_path(name): File(bytecode.compile_module(f"/{name}", file.content, mtime))
+        for name, file in files.items()
+        if bytecode.is_module(name)
+    }

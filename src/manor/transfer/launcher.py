@@ -59,7 +59,7 @@ def main() -> None:
         case ["run", id]:
             _run(id)
         case _:
-            sys.exit(__doc__)
+            sys.exit("usage: python -m manor.transfer.launcher start|resume|run ID")
 
 
 if __name__ == "__main__":
