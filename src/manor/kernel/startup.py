@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import importlib.util
 import os
+import sys
 from collections.abc import Iterator
 
 
@@ -26,6 +28,42 @@ def preload_http_client() -> None:
     Call before any thread starts.
     """
     import_with_environment("aiohttp", {"SSL_CERT_FILE": os.devnull})
+
+
+def preload_msgspec() -> None:
+    """Import msgspec without typing_extensions, and so without inspect. `typing` has all that it takes from there."""
+    import_without("msgspec", "typing_extensions")
+
+
+def import_without(module: str, optional: str) -> None:
+    """Import a module as if its optional dependency were missing. Other code can still import that afterwards.
+
+    Call before any thread starts.
+    """
+    sys.modules.setdefault(optional, None)  # type: ignore[arg-type]
+    try:
+        importlib.import_module(module)
+    finally:
+        if sys.modules.get(optional) is None:
+            del sys.modules[optional]
+
+
+def defer_package_init(name: str) -> None:
+    """Let a package's modules be imported without its `__init__`, which runs once one of its own names is used."""
+    if name in sys.modules or (spec := importlib.util.find_spec(name)) is None or (loader := spec.loader) is None:
+        return
+    package = importlib.util.module_from_spec(spec)
+
+    def resolve(attribute: str) -> object:
+        # `from package import module` first looks for an attribute.
+        if importlib.util.find_spec(f"{name}.{attribute}") is not None:
+            return importlib.import_module(f"{name}.{attribute}")
+        loader.exec_module(package)
+        vars(package).pop("__getattr__", None)
+        return getattr(package, attribute)
+
+    vars(package)["__getattr__"] = resolve
+    sys.modules[name] = package
 
 
 def import_with_environment(module: str, environment: dict[str, str]) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from prometheus_client import Counter, Gauge, Histogram
-
+from manor.kernel.prometheus import Counter, Gauge, Histogram
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import DOMAINS, Errors
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from manor.kernel.heap import use_one_arena
-from manor.kernel.startup import importing
+from manor.kernel.startup import import_without, importing
 from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.lithos.commands.options import add_config, add_log_options, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
@@ -37,6 +37,7 @@ def run(options: argparse.Namespace) -> int:
         config, places = read_master_config(options.config)
         reexec_with_metrics_dir(places.metrics)
         with importing():  # late: the re-exec above does not need it
+            import_without("asyncio", "ssl")
             from manor.lithos.master.lifecycle import MasterProcess
 
             preload_msgspec_types()

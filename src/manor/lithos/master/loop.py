@@ -20,7 +20,7 @@ import msgspec
 
 from manor.container.launch import LaunchFailed, send_signal
 from manor.container.pid_one import discards_signal
-from manor.kernel import cgroups, pidfds, process
+from manor.kernel import cgroups, heap, pidfds, process
 from manor.kernel.clock import ClockSteps, wall_offset_s
 from manor.kernel.cpu_meter import CpuMeter, has_advanced
 from manor.kernel.files import remove_tree
@@ -84,6 +84,7 @@ REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
 _CLOCK_EVERY_S: Final = 1.0
+_TRIM_EVERY_S: Final = 10.0
 
 _ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchDeferred, e.LaunchInterrupted, e.ProcessChanged)
 
@@ -220,6 +221,7 @@ class Master:
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
         self._spawn("", self._follow_clock())
+        self._spawn("", self._trim_heap())
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:
@@ -327,6 +329,11 @@ class Master:
                 if self._supervisor.final_exits:
                     self._write_final_exits(self._supervisor.final_exits)
                 self._status.hurry()
+
+    async def _trim_heap(self) -> None:
+        while True:
+            await asyncio.sleep(_TRIM_EVERY_S)
+            heap.trim()
 
     async def _repeat(self, every_s: float, assignment: str) -> None:
         while True:

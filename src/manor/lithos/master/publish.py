@@ -117,7 +117,7 @@ class Metrics:
             log.error("there are no metrics until the next restart: %s: %s", directory, error.strerror)
             os.environ.pop(MULTIPROC_DIR, None)
             self.entries_max = 0
-        from prometheus_client import CollectorRegistry, Counter, Gauge, multiprocess
+        from manor.kernel.prometheus import CollectorRegistry, Counter, Gauge, multiprocess
 
         merge: Any = multiprocess.MultiProcessCollector.merge
         mark_dead: Any = multiprocess.mark_process_dead

@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Final, TypeVar
+
+from msgspec import Struct, field
 
 from manor.model.ingress.log_lines import CLIENT_LEFT, LoggedRequest, parse_request, sample_requests
 from manor.model.ingress.versions import VersionHistory
@@ -37,16 +38,14 @@ _TOGETHER_S: Final = 10.0
 T = TypeVar("T")
 
 
-@dataclass(slots=True)
-class _Streak:
+class _Streak(Struct):
     """Failures with one cause and no success between them. Once a release is blamed, later versions change nothing."""
 
     since: float
     broke_with_release: bool = False
 
 
-@dataclass(slots=True)
-class _Visit:
+class _Visit(Struct):
     """How a path has served one client. The cause of the service's own errors is empty."""
 
     succeeded_at: float = float("-inf")
@@ -58,7 +57,6 @@ class _Visit:
         self.streaks_by_cause.clear()
 
 
-@dataclass(slots=True)
 class _Walk(_Visit):
     """How the paths of a service that had served nobody have served one client."""
 
@@ -66,8 +64,7 @@ class _Walk(_Visit):
     failed_at: float = float("-inf")
 
 
-@dataclass(slots=True)
-class _Service:
+class _Service(Struct):
     """A service's versions, and the last two clients that it has cut off.
 
     A client is cut off if a path that has served it keeps failing.

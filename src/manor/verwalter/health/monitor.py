@@ -8,9 +8,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from prometheus_client import Gauge
-
 from manor.cantal.query_client import CantalError, Client
+from manor.kernel.prometheus import Gauge
 from manor.model.health.instance_history import History, observe
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot

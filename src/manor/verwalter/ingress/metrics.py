@@ -65,9 +65,9 @@ def count_requests(
         pause_s = BATCH_S
     prober = prober or Prober()
     events = _read_and_probe(pipe, prober)
-    # Many nodes never get an HTTP request, and the library takes 3 MiB.
+    # Many nodes never get an HTTP request, and then do without the library.
     first_event = list(itertools.islice(events, 1))
-    from prometheus_client import Counter, Histogram
+    from manor.kernel.prometheus import Counter, Histogram
 
     name, labels = "manor_ingress_request_duration_seconds", ["role", "daemon", "version"]
     request_counter = functools.partial(Counter, "manor_ingress_requests", "HTTP requests by status code.")

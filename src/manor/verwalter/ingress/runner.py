@@ -8,6 +8,11 @@ With OLD_PID (`systemctl reload`), it replaces that runner and adopts its nginx,
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from manor.kernel.startup import preload_msgspec
+
+    preload_msgspec()
+
 import contextlib
 import errno
 import hashlib

@@ -9,9 +9,16 @@ A message is a four-byte length followed by JSON.
 
 from __future__ import annotations
 
+if __name__ == "__main__":
+    from manor.kernel.startup import preload_msgspec
+
+    preload_msgspec()
+
 import contextlib
 import gc
 import importlib
+import itertools
+import mmap
 import os
 import pwd
 import resource
@@ -20,6 +27,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
@@ -37,6 +45,8 @@ LOOK_EVERY_MS: Final = 20  # at the memory of a run
 CPU_WAIT_MAX_S: Final = 30.0  # so much waiting for a CPU does not count towards the time limit of a run
 _PR_SET_NO_NEW_PRIVS: Final = 38  # linux/prctl.h
 _PAGE: Final = resource.getpagesize()
+# `model/cron.py` imports these for the first cron schedule. Without one, the process is 2 MiB smaller.
+_LATE_MODULES: Final = ("croniter", "zoneinfo")
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True, tag="load"):
@@ -92,7 +102,9 @@ def main() -> int:
     assert isinstance(order, Load)
     try:
         engine, warnings = engine_of(order.sources)
-        importlib.import_module(engine.module)  # a checkout may be unreadable for other users
+        importlib.import_module(engine.module)
+        if os.geteuid() == 0:  # it becomes a user who may be unable to read a checkout
+            _import_all(_LATE_MODULES)
         _drop_privileges(order)
         run = load(order.sources)
     except (ManorError, OSError, KeyError) as error:
@@ -107,13 +119,19 @@ def main() -> int:
     return 0
 
 
+def _import_all(modules: Iterable[str]) -> None:
+    for module in modules:
+        importlib.import_module(module)
+
+
 def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load) -> ToWorker | None:
     """Serve one run. Return the request that preempted it, if any."""
     result = os.memfd_create("result", os.MFD_CLOEXEC)
+    used_modules = mmap.mmap(-1, len(_LATE_MODULES))
     before = _resident_bytes(os.getpid())
     child = os.fork()
     if child == 0:
-        _child(run, ask, limits, result)
+        _child(run, ask, limits, result, used_modules)
     watched = os.pidfd_open(child)
     ends_at, problem, following = time.monotonic() + limits.timeout_s, None, None
     waiting = select.poll()
@@ -147,8 +165,11 @@ def _run_forked(channel: socket.socket, run: Run, ask: RunRequest, limits: Load)
             os.lseek(result, 0, os.SEEK_SET)
             while piece := os.read(result, 1 << 20):
                 channel.sendall(piece)
+            # Later runs inherit what this one had to import.
+            _import_all(itertools.compress(_LATE_MODULES, used_modules.read()))
     finally:
         os.close(result)
+        used_modules.close()
     return following
 
 
@@ -169,8 +190,8 @@ def _cpu_wait_s(pid: int) -> float:
         return 0.0
 
 
-def _child(run: Run, request: RunRequest, limits: Load, result: int) -> None:
-    """Perform one run in the forked child, write its result, and exit."""
+def _child(run: Run, request: RunRequest, limits: Load, result: int, used_modules: mmap.mmap) -> None:
+    """Perform one run in the forked child, write its result and a flag for each late module, and exit."""
     status = 1
     alive: list[object] = []  # exiting is faster than freeing the documents
     gc.disable()  # it would rescan millions of objects; the process exits after the run
@@ -182,6 +203,7 @@ def _child(run: Run, request: RunRequest, limits: Load, result: int) -> None:
         content = memoryview(response if isinstance(response, bytes) else msgspec.json.encode(response))
         while content:
             content = content[os.write(result, content) :]
+        used_modules.write(bytes(module in sys.modules for module in _LATE_MODULES))
         status = 0
     except MemoryError:
         with contextlib.suppress(OSError):

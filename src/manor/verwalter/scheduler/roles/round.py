@@ -14,7 +14,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
-import croniter  # noqa: F401  # `cron.py` imports it late, when the worker has forked and dropped its rights
 import msgspec
 
 from manor.config.errors import ManorError

@@ -1,0 +1,33 @@
+"""What a program leaves out at its start is still there for code that needs it."""
+
+import subprocess
+import sys
+
+
+def output_of(program):
+    return subprocess.check_output([sys.executable, "-c", f"if True:{program}"], text=True).split()
+
+
+def test_metrics_work_before_the_library_loads_its_http_server():
+    program = """
+        import sys
+        from manor.kernel.prometheus import Counter
+        Counter("orders", "Orders.").inc(7)
+        print("http.server" in sys.modules)
+        import prometheus_client
+        print(b"orders_total 7.0" in prometheus_client.generate_latest(), prometheus_client.Counter is Counter)
+    """
+    assert output_of(program) == ["False", "True", "True"]
+
+
+def test_an_optional_dependency_can_be_imported_later_and_then_stays():
+    program = """
+        import sys
+        from manor.kernel.startup import import_without
+        import_without("asyncio", "ssl")
+        print("ssl" in sys.modules)
+        import ssl
+        import_without("http.client", "ssl")
+        print(sys.modules["ssl"] is ssl)
+    """
+    assert output_of(program) == ["False", "True"]
