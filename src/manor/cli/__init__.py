@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
-from manor.kernel.startup import importing
+from manor.kernel.startup import importing, preload_msgspec
 
 USAGE: Final = 2
+# A deployment and its vagga process hold an object for each file of an image, which the collector would often rescan.
+_DEPLOY_GC_THRESHOLD: Final = 500_000
 
 # The options that may stand before the command's name, as in `docker compose`.
 _LEADING_OPTIONS: Final = {"-p": "--project-name", "-f": "--file"} | {
@@ -100,7 +103,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         return USAGE
     if argv is not None:  # a library call must leave its caller's process as it is
         return _load(name)(rest)
+    if name == "deploy":
+        gc.set_threshold(_DEPLOY_GC_THRESHOLD)
+    with importing():
+        preload_msgspec()
     with contextlib.ExitStack() as stack:
+        stack.callback(gc.freeze)  # or the interpreter searches for garbage as it exits
         if name == "deploy" and sys.platform == "linux":
             from manor.vagga.standby import standing_by
 

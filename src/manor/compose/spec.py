@@ -4,8 +4,6 @@ Only keys that a compiler reads have a field; `keys.py` says what happens to the
 seconds, and paths on this machine are absolute.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec
@@ -19,6 +17,16 @@ UNUSED_BUILD: Final = "x-manor unused build"  # the `build` of a service whose `
 
 class _Section(msgspec.Struct, frozen=True):
     """A mapping of a Compose file."""
+
+
+class FileUse(_Section, frozen=True, kw_only=True):
+    """An entry of a service's `secrets` or `configs`."""
+
+    source: str
+    target: str | None = None
+    uid: str | None = None
+    gid: str | None = None
+    mode: int = FILE_MODE
 
 
 class Build(_Section, frozen=True, kw_only=True):
@@ -108,16 +116,6 @@ class Mount(_Section, frozen=True, kw_only=True):
     volume: VolumeOptions = VolumeOptions()
     tmpfs: TmpfsOptions = TmpfsOptions()
     bind: BindOptions | None = None
-
-
-class FileUse(_Section, frozen=True, kw_only=True):
-    """An entry of a service's `secrets` or `configs`."""
-
-    source: str
-    target: str | None = None
-    uid: str | None = None
-    gid: str | None = None
-    mode: int = FILE_MODE
 
 
 class Ulimit(_Section, frozen=True, kw_only=True):

@@ -1,7 +1,5 @@
 """The format of `roles.yaml`, and of a release's `role:` section."""
 
-from __future__ import annotations
-
 import fnmatch
 import graphlib
 import re

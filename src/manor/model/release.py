@@ -5,8 +5,6 @@ whatever is not understood is stored again as it was read. The scheduler does no
 if all fields that say how to run it are valid.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Annotated, Any, Final, Literal, Self
@@ -236,7 +234,7 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         commands = {name: change(name, record) for name, record in self.commands.items()}
         return replace(self, daemons=daemons, commands=commands)
 
-    def with_services_of(self, other: ReleaseSpec, kinds: Mapping[str, str]) -> Self:
+    def with_services_of(self, other: Self, kinds: Mapping[str, str]) -> Self:
         """Return the release with some services of another one, including their unknown fields.
 
         `kinds` maps their names to `daemons` or `commands`.

@@ -1,7 +1,5 @@
 """The format of node reports, and the leader's table of them. An invalid report affects only its sender."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

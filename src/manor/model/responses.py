@@ -5,8 +5,6 @@ The OpenAPI document and the web UI's types are generated from these structs: af
 decode the responses of older nodes, so a new field needs one.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 from typing import Any, Literal
 

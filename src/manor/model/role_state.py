@@ -10,8 +10,6 @@ are merged one by one, and the latest wins. Each node keeps the placements that 
 `unproven`, `excused` and `excused_starts` keep their released names: no alias would reach `msgspec.structs.replace`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain

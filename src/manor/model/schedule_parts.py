@@ -8,8 +8,6 @@ Unknown fields are ignored, and a value of an unexpected type counts as absent. 
 where data is and what uses it: there, "absent" would permit a deletion, so they raise msgspec.ValidationError.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set

@@ -7,7 +7,6 @@ and arguments from stdin, or exits if there are none.
 from __future__ import annotations
 
 import contextlib
-import gc
 import json
 import os
 import subprocess
@@ -37,8 +36,6 @@ SHARED_MODULES: Final = (
 )
 BUILD_MODULES: Final = ("manor.vagga.cli.main", "manor.vagga.cli.builtin_commands", "manor.vagga.build.build_order")
 
-_GC_THRESHOLD: Final = 500_000
-
 _waiting: list[subprocess.Popen[str]] = []
 
 
@@ -51,8 +48,6 @@ def standing_by() -> Iterator[None]:
     with importing():
         for module in SHARED_MODULES:
             import_module(module)
-    # Both processes hold an object for each file of an image, which the collector would search again and again.
-    gc.set_threshold(_GC_THRESHOLD)
     pipe = subprocess.PIPE
     process = subprocess.Popen(
         [sys.executable], preexec_fn=_run_forked, restore_signals=False,

@@ -1,7 +1,5 @@
 """The records of a replicated volume: what the leader wants of its node, and what that node reports."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from enum import IntEnum

@@ -1,9 +1,7 @@
 """The sandbox file: the administrator's limits for one application. Also defines the default sandbox."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Any, Final, Literal, Self
 
 import msgspec
 
@@ -112,7 +110,7 @@ class SandboxConfig(msgspec.Struct, frozen=True, kw_only=True):
             if _capability(name) not in CAPABILITIES:
                 yield ("capabilities", index), f"unknown capability `{name}`; see capabilities(7)"
 
-    def for_role(self, role: str) -> SandboxConfig:
+    def for_role(self, role: str) -> Self:
         """Return a copy with `@{role}` replaced in the per-role paths."""
         paths = {option: path for option in PER_ROLE_OPTIONS if (path := getattr(self, option)) is not None}
         return msgspec.structs.replace(self, **{o: path.replace(ROLE_PLACEHOLDER, role) for o, path in paths.items()})

@@ -1,7 +1,5 @@
 """The long form of a route, as native roles and `x-manor` write it. Every rule for users' text is here. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterator
