@@ -4,6 +4,7 @@ import os
 import pkgutil
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 
@@ -19,8 +20,14 @@ UNNEEDED = {
     "manor.compatibility manor.lithos.process_config manor.model.health.problems manor.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
     "manor.lithos.network.name_server": "msgspec",
-    "manor.verwalter.ingress.runner": "asyncio prometheus_client ssl yaml",
+    "manor.verwalter.ingress.runner": "asyncio dataclasses prometheus_client ssl yaml",
+    "manor.verwalter.scheduler.roles.round": "asyncio croniter ssl",
+    "manor.verwalter.service": "cryptography jinja2 prometheus_client.exposition",
+    "manor.lithos.commands.tree": "asyncio ssl",
+    "manor.lithos.master.lifecycle": "email http.client",
+    "manor.kernel.prometheus": "http.server ssl",
 }
+DECODED_BY_DEPLOY = ("compose.spec", "lithos.formats.container", "model.reports", "model.responses", "model.role_state")
 
 
 def loaded_by(*modules):
@@ -31,6 +38,18 @@ def loaded_by(*modules):
 @pytest.mark.parametrize("module", UNNEEDED)
 def test_what_is_needed_later_is_imported_later(module):
     assert loaded_by(module) & {module, *UNNEEDED[module].split()} == {module}
+
+
+def test_the_ingress_imports_msgspec_without_its_optional_dependencies():
+    command = [sys.executable, "-X", "importtime", "-m", "manor.verwalter.ingress.runner"]
+    imported = subprocess.run(command, capture_output=True, text=True).stderr.split()  # it exits for lack of arguments
+    assert {"manor.verwalter.ingress.metrics", "inspect"} & set(imported) == {"manor.verwalter.ingress.metrics"}
+
+
+@pytest.mark.parametrize("module", DECODED_BY_DEPLOY)
+def test_the_largest_modules_of_structs_do_not_postpone_their_annotations(module):
+    """msgspec would compile each field's annotation from its text, in every command."""
+    assert "annotations" not in vars(import_module(f"manor.{module}"))
 
 
 def test_a_deployment_and_its_vagga_process_import_the_same_modules_only_once():

@@ -1,7 +1,5 @@
 """The container config: an untrusted file inside the image that describes how one process runs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator
