@@ -11,6 +11,7 @@ from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
 from manor.config.errors import ManorError
 from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
+from manor.model.responses import Problem
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -110,7 +111,7 @@ def test_an_item_that_cannot_be_checked_does_not_pass(site, capsys, monkeypatch,
 @pytest.mark.parametrize(("severity", "status"), [("warning", 0), ("critical", 1)])
 @pytest.mark.parametrize("cluster", ["default", "root@node1"])
 def test_a_critical_problem_of_manor_status_fails_the_check(site, capsys, monkeypatch, cluster, severity, status):
-    problem = SimpleNamespace(kind="node_dead", severity=severity, message="node2 is dead", remedy="", command=None)
+    problem = Problem(kind="node_dead", severity=severity, message="node2 is dead", remedy="", since=0)
     monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[problem]))
     assert doctor.main(["--cluster", cluster]) == status
     assert re.search(f"(?m)^{severity} .*node2 is dead", capsys.readouterr().out)

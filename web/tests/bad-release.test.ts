@@ -44,7 +44,7 @@ for (const width of [1280, 360]) {
     await page.getByRole("log").getByText("migrate node1").first().waitFor()
     const text = await page.getByRole("main").innerText()
     assert.deepEqual(text.match(/\d+ (of \S+ requests|failed)/g), ["7200 of 10.8k requests"])
-    assert.doesNotMatch(text, /-[ab]\.\d|cmd\.|vagga|superseded/)
+    assert.doesNotMatch(text, /-[ab]\.\d|cmd\.|vagga|superseded|report/)
 
     const label = page.getByRole("figure").filter({ hasText: "Errors (5xx)" }).locator(".markers span")
     assert.equal(await label.innerText(), "v20270102.7 and 5 more")
