@@ -12,7 +12,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -117,6 +117,52 @@ class NetworkPart(Struct, frozen=True, kw_only=True):
     confirmed_generation: int = 0
     services: dict[str, ServicePart] = {}  # by `ROLE/DAEMON`
     errors: dict[str, str] = {}  # service -> why it is not served as declared
+
+
+class DaemonEntry(Struct, frozen=True):
+    """Instances of one version of a daemon on one node. Only a custom scheduler leaves a field out."""
+
+    daemon: str | None
+    slot: str | None
+    version: str | None
+    image: str | None
+    config: str | None
+    instances: int
+    variables: Mapping[str, object]
+
+    @classmethod
+    def read(cls, entry: Mapping[str, Any]) -> Self:
+        """Decode an entry, in which a custom scheduler may have written a number for a text."""
+        daemon = entry.get("daemon")
+        version = entry.get("version")
+        image = entry.get("image")
+        count = entry.get("instances", 1)
+        variables = entry.get("variables", {})
+        return cls(
+            daemon=str(daemon) if daemon else None,
+            slot=entry.get("slot"),
+            version=None if version is None else str(version),
+            image=None if image is None else str(image),
+            config=entry.get("config"),
+            instances=min(count, COUNT_MAX) if type(count) is int else 0,
+            variables=variables if isinstance(variables, _MAPPING) else {},
+        )
+
+
+class CommandEntry(Struct, frozen=True, omit_defaults=True):
+    image: str
+    config: str
+    variables: dict[str, str] = {}
+
+
+class NodePart(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What the built-in scheduler has a role run on one node. The role's template gets it as variables."""
+
+    daemons: dict[str, DaemonEntry]
+    commands: dict[str, CommandEntry]
+    # The slot that serves, and during a blue-green update the one that does not.
+    active: str
+    hidden: str | None = None
 
 
 class Placement(Struct, frozen=True, gc=False):
@@ -332,22 +378,19 @@ class ScheduleResponse(Struct, frozen=True, dict=True):
 def _read_placements(role: str, host: str, sandbox: str | None, part: Mapping[str, Any]) -> Iterator[Placement]:
     """Yield a role's entries on one node. Every round reads all of them, so this avoids `convert_leniently`."""
     hidden = part.get("hidden")
-    for process, entry in sorted(part["daemons"].items()):
-        if not isinstance(entry, _MAPPING):
+    for process, document in sorted(part["daemons"].items()):
+        if not isinstance(document, _MAPPING):
             continue
-        count = entry.get("instances", 1)
-        version = entry.get("version")
-        image = entry.get("image")
-        variables = entry.get("variables")
+        entry = DaemonEntry.read(document)
         yield Placement(
             role,
             host,
             process,
-            daemon=str(entry.get("daemon") or process),
-            count=min(count, COUNT_MAX) if type(count) is int else 0,
+            daemon=entry.daemon or process,
+            count=entry.instances,
             sandbox=sandbox,
-            version=None if version is None else str(version),
-            image=None if image is None else str(image),
-            port=variables.get("port") if variables and isinstance(variables, _MAPPING) else None,
-            is_hidden=hidden is not None and hidden == entry.get("slot"),
+            version=entry.version,
+            image=entry.image,
+            port=entry.variables.get("port"),
+            is_hidden=hidden is not None and hidden == entry.slot,
         )

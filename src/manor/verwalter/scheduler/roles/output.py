@@ -31,7 +31,15 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
-from manor.model.schedule_parts import BackupCommand, DeclaredVolume, RestoreCommand, RolePart
+from manor.model.schedule_parts import (
+    BackupCommand,
+    CommandEntry,
+    DaemonEntry,
+    DeclaredVolume,
+    NodePart,
+    RestoreCommand,
+    RolePart,
+)
 from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles import backups, jobs, rollout
 from manor.verwalter.scheduler.roles.data_checks import data_request
@@ -146,7 +154,7 @@ def removed_part(role: RoleRound) -> Part:
     }  # fmt: skip
     return Part(
         variables,
-        {host: {"daemons": {}, "commands": {}, "active": state.slot} for host in state.hosts},
+        {host: msgspec.to_builtins(NodePart(daemons={}, commands={}, active=state.slot)) for host in state.hosts},
         msgspec.to_builtins(state),
     )
 
@@ -331,10 +339,15 @@ def _update(role: RoleRound) -> responses.Update:
 
 def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
     """Return the role's variables on one node. A node in maintenance keeps its previous ones."""
-    state = role.state
     if role.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", role.name), dict):
         return {name: value for name, value in known.items() if name != "template"}
-    daemons: dict[str, Any] = {}
+    variables: dict[str, Any] = msgspec.to_builtins(_node_part(role, host))
+    return variables
+
+
+def _node_part(role: RoleRound, host: str) -> NodePart:
+    state = role.state
+    daemons: dict[str, DaemonEntry] = {}
     for key, slots in state.place.items():
         for slot, counts in slots.items():
             setup = state.slots[slot].daemons.get(key) if slot in state.slots else None
@@ -345,47 +358,40 @@ def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str,
     for run in runs:  # a running job's command uses that job's version
         if run.slot in state.slots and run.command in state.slots[run.slot].commands:
             commands[run.command] = state.slots[run.slot].commands[run.command]
-    part: dict[str, Any] = {
-        "daemons": daemons,
-        "commands": {
-            name: {
-                "image": setup.image,
-                "config": setup.config,
-                **({"variables": setup.variables} if setup.variables else {}),
-            }
-            for name, setup in sorted(commands.items())
+    is_blue_green = state.update is not None and role.declaration.update.strategy == "blue-green"
+    other_slot = "b" if state.slot == "a" else "a"
+    return NodePart(
+        daemons=daemons,
+        commands={
+            name: CommandEntry(setup.image, setup.config, setup.variables) for name, setup in sorted(commands.items())
         },
-        "active": state.slot,
-    }
-    if state.update is not None and role.declaration.update.strategy == "blue-green":
-        part["hidden"] = "b" if state.slot == "a" else "a"
-    return part
+        active=state.slot,
+        hidden=other_slot if is_blue_green else None,
+    )
 
 
-def _entries(role: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, Any]:
+def _entries(role: RoleRound, key: str, slot: str, setup: Setup, host: str, count: int) -> dict[str, DaemonEntry]:
     """Return one lithos entry for all instances, or one for each where they have ports of their own."""
     # Blue-green hides one slot from load balancers, but a stop-first daemon has no second set to fall back on.
     always_active = role.declaration.update.strategy == "blue-green" and (
         pacing.stops_first(role, key) or is_predecessor(role, key)
     )
-    entry = {
-        "daemon": key,
-        "slot": role.state.slot if always_active else slot,
-        "version": role.state.slots[slot].version,
-        "image": setup.image,
-        "config": setup.config,
-        "instances": count,
-        "variables": dict(setup.variables),
-    }
+    entry = DaemonEntry(
+        daemon=key,
+        slot=role.state.slot if always_active else slot,
+        version=role.state.slots[slot].version,
+        image=setup.image,
+        config=setup.config,
+        instances=count,
+        variables=setup.variables,
+    )
     ports = role.state.ports.get(key, {}).get(slot, {}).get(host)
     if ports is None:
         return {role.entry(key, slot): entry}
     return {
-        role.entry(key, slot, int(index)): {
-            **entry,
-            "instances": 1,
-            "variables": {**setup.variables, **{name: str(port) for name, port in own_ports.items()}},
-        }
+        role.entry(key, slot, int(index)): msgspec.structs.replace(
+            entry, instances=1, variables=setup.variables | {name: str(port) for name, port in own_ports.items()}
+        )
         for index, own_ports in ports.items()
     }
 
