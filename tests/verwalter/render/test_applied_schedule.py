@@ -16,7 +16,7 @@ from manor.lithos.process_config import (
 from manor.model.schedule import Envelope
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.errors import Errors
-from manor.verwalter.render import applied_schedule
+from manor.verwalter.render import applied_schedule, file_writer
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter
 from manor.verwalter.render.deployer import Deployer, Renderer, RoleWork, variables_of_node
 from manor.verwalter.render.protocol import BUILT_IN, RenderResult
@@ -117,7 +117,7 @@ def test_new_members_are_counted_without_a_new_schedule(tmp_path):
 
 
 def test_a_disk_that_cannot_be_written_holds_up_no_service(tmp_path, monkeypatch):
-    for module in (applied_schedule, applied_format):
+    for module in (file_writer, applied_format):
         monkeypatch.setattr(module, "standby_path", lambda path: tmp_path / path.name)
     expected = AppliedSchedule(boot_id=boot_id(), nodes=3, applied=("shop",))
     write(tmp_path / "missing", expected, lambda writer: writer.note_progress({"shop"}, set()))

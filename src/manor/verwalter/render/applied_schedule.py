@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
 from manor.lithos.process_config import (
     APPLIED_SCHEDULE_FILE,
@@ -17,7 +16,6 @@ from manor.lithos.process_config import (
     ProcessEntry,
     ScheduledDaemon,
     read_applied_schedule,
-    standby_path,
 )
 from manor.model.schedule import Envelope
 from manor.verwalter.decoded_schedule import decode_schedule
@@ -94,12 +92,3 @@ class AppliedScheduleWriter(FileWriter):
             generations=self._generations,
         )
         self._set_text(msgspec.json.encode(self._wanted))
-
-    def _write(self, text: bytes) -> None:
-        """Write to /run first, so that a slow, full or read-only disk holds up no service. The next boot needs both."""
-        standby = standby_path(self._path)
-        with contextlib.suppress(OSError):
-            write_whole(standby, text)
-        write_whole(self._path, text, durable=True)
-        if standby != self._path:
-            standby.unlink(missing_ok=True)

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from abc import ABC, abstractmethod
+import contextlib
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.files import write_whole
+from manor.lithos.process_config import standby_path
 from manor.verwalter.errors import Errors
 
 RETRY_S: Final = 1.0
 
 
-class FileWriter(ABC):
+class FileWriter:
     """Writes the newest content of one file in a thread. It reports a failure under `subject`, and retries."""
 
     def __init__(self, path: Path, errors: Errors, subject: str) -> None:
@@ -45,6 +47,14 @@ class FileWriter(ABC):
     async def _wait_for_change(self) -> None:
         await self._changed.wait()
 
-    @abstractmethod
     def _write(self, text: bytes) -> None:
-        """Store the content. Raises OSError."""
+        """Store the content durably, for the next boot. Raises OSError.
+
+        It goes to /run first, so that lithos also gets it while the disk is slow, full or read-only.
+        """
+        standby = standby_path(self._path)
+        with contextlib.suppress(OSError):
+            write_whole(standby, text)
+        write_whole(self._path, text, durable=True)
+        if standby != self._path:
+            standby.unlink(missing_ok=True)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from pathlib import Path
 
 import msgspec
 
-from manor.kernel.files import write_whole
-from manor.lithos.process_config import standby_path
 from manor.model.schedule import Envelope
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
@@ -79,12 +76,3 @@ class OwnVolumesWriter(FileWriter):
         if pin.replication is None:
             return False
         return pin.is_movable or (pin.host == self._hostname and not pin.replication.is_local)
-
-    def _write(self, text: bytes) -> None:
-        """Write to /run first: a full disk is when lithos needs `must_save`. All else must be durable to count."""
-        standby = standby_path(self._path)
-        with contextlib.suppress(OSError):
-            write_whole(standby, text)
-        write_whole(self._path, text, durable=True)
-        if standby != self._path:
-            standby.unlink(missing_ok=True)
