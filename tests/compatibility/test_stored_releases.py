@@ -130,7 +130,7 @@ def write_files(directory, files):
         (directory / name).write_text(text)
 
 
-def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, meanwhile=None, labels=None):
+def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, labels=None):
     """Give each service an image that is named after its build steps, so that a changed config shows too."""
     containers = yaml.load(vagga_file.read_text(), yaml.BaseLoader)["containers"] if vagga_file else {}
     for name, container in containers.items():
@@ -177,8 +177,8 @@ def node(tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "any_agent", lambda _: node)
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
     monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
-    monkeypatch.setattr(compose_project, "build_roles", build_without_vagga)
-    monkeypatch.setattr(native_project, "build_roles", build_without_vagga)
+    monkeypatch.setattr(compose_project, "build_role_images", build_without_vagga)
+    monkeypatch.setattr(native_project, "build_role_images", build_without_vagga)
     monkeypatch.setattr(image_volumes, "_inspect", lambda *_: [])
     monkeypatch.setattr(encryption, "encrypt_secret", lambda *_: "ciphertext")
     monkeypatch.setattr(upload, "deliver", lambda *_, **__: None)

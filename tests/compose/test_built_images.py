@@ -12,7 +12,7 @@ import pytest
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.deployment.assemble.build_images import build as build_images
-from manor.deployment.assemble.build_images import build_roles
+from manor.deployment.assemble.build_images import build_role_images
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
@@ -282,6 +282,6 @@ def test_a_failed_build_names_the_services_and_none_of_the_tools(project, monkey
     (project.root / "vagga.yaml").write_text(compiled.files["vagga.yaml"])
     roles = {"shop": ProjectRole(image="shop-web")}
     with pytest.raises(DeployFailed) as raised:
-        build_roles(DeployOptions(), project.root, roles, QuietDisplay(Mock()), labels=compiled.native.labels)
+        build_role_images(DeployOptions(), project.root, roles, QuietDisplay(Mock()), labels=compiled.native.labels)
     assert cause in str(raised.value)
     assert not re.search("vagga|skopeo|buildah|shop-web|ARG|-->", str(raised.value).replace(str(project.root), ""))

@@ -23,7 +23,7 @@ def test_each_builds_from_its_own_values(tmp_path, monkeypatch, second_project):
     cluster.responses["/v1/default-sandbox"] = DefaultSandbox(roles_from_releases=True, public_key="age1")
     building, proceed, built = [], threading.Event(), []
 
-    def build(_options, _root, _roles, _display, file, _meanwhile, _labels):
+    def build(_options, _root, _roles, _display, file, _labels):
         building.append(file)
         assert proceed.wait(60)
         built.extend(value for value in ("apple", "banana") if value in file.read_text())
@@ -41,7 +41,7 @@ def test_each_builds_from_its_own_values(tmp_path, monkeypatch, second_project):
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: SimpleNamespace(any_agent=lambda: cluster))
     monkeypatch.setattr(deploy, "QuietDisplay", lambda _: cluster)
     monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
-    monkeypatch.setattr(compose_project, "build_roles", build)
+    monkeypatch.setattr(compose_project, "build_role_images", build)
     with ThreadPoolExecutor() as pool:
         first = start("shop", "apple")
         wait_until(lambda: building or first.done())

@@ -381,7 +381,7 @@ def test_a_build_ends_when_its_output_cannot_be_shown(tmp_path, monkeypatch):
     vagga.chmod(0o755)
     monkeypatch.setattr(build_images, "_vagga", lambda: str(vagga))
     with pytest.raises(ManorError, match="the build failed"):
-        build_images.build(tmp_path, ["app"], SimpleNamespace(node=closed))
+        build_images.build_containers(tmp_path, ["app"], SimpleNamespace(node=closed), ["_build"])
     assert int((tmp_path / "status").read_text()) == 128 + signal.SIGPIPE
 
 
@@ -391,12 +391,13 @@ def test_the_later_steps_are_imported_while_vagga_builds(tmp_path, monkeypatch):
     os.mkfifo(tmp_path / "loaded")
     monkeypatch.setattr(build_images, "_vagga", lambda: str(vagga))
 
-    def meanwhile():
+    def preload_and_tell():
         preload_steps()
         (tmp_path / "loaded").write_text("app.1\n")
 
+    monkeypatch.setattr(build_images, "preload_steps", preload_and_tell)
     rows = []
-    build_images.build(tmp_path, ["app"], SimpleNamespace(node=lambda *row: rows.append(row)), meanwhile=meanwhile)
+    build_images.build_containers(tmp_path, ["app"], SimpleNamespace(node=lambda *row: rows.append(row)), ["_build"])
     assert rows == [("build", "ready")]
 
 

@@ -307,7 +307,7 @@ def test_a_script_learns_of_a_hazard_of_the_source_before_the_build(project, mon
     monkeypatch.setattr(
         provenance, "_check_checkout", lambda *_, **__: [Finding(Severity.HAZARD, "this checkout is older")]
     )
-    monkeypatch.setattr(native_project, "build_roles", lambda *_: print("building"))
+    monkeypatch.setattr(native_project, "build_role_images", lambda *_: print("building"))
     before, *after = project.manor(f"deploy {option}", 1 - builds).split("building")
     assert "warning: this checkout is older" in before
     assert len(after) == builds and "older" not in "".join(after)

@@ -45,8 +45,8 @@ def cluster(tmp_path, monkeypatch, capsys):
     cluster.error_of = error_of
     monkeypatch.setattr(deploy, "choose_cluster", lambda _: SimpleNamespace(any_agent=lambda: cluster))
     monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
-    monkeypatch.setattr(compose_project, "build_roles", build)
-    monkeypatch.setattr(native_project, "build_roles", build)
+    monkeypatch.setattr(compose_project, "build_role_images", build)
+    monkeypatch.setattr(native_project, "build_role_images", build)
     return cluster
 
 

@@ -178,7 +178,7 @@ CHANGES = Changes(
         "cli.projects.deploy:SEEN_WITHIN_S": "client.conditions.updates:SEEN_WITHIN_S",
         "cli.projects.deploy:all_processes": "deployment.assemble.from_images:all_processes",
         "cli.projects.deploy:begin": "deployment.execute.updates:begin",
-        "cli.projects.deploy:build": "deployment.assemble.build_images:build",
+        "cli.projects.deploy:build": "compatibility.retired.deployment.builds:build",
         "cli.projects.deploy:deliver": "deployment.execute.upload:deliver",
         "cli.projects.deploy:deliver_all": "deployment.execute.upload:deliver_all",
         "cli.projects.deploy:deploy_compose": "compatibility.retired.cli.deploy:deploy_compose",

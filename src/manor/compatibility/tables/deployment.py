@@ -74,6 +74,8 @@ CHANGES = Changes(
         "deployment.architectures:record_architecture": "compatibility.retired.deployment.in_place:record_architecture",
         "deployment.architectures:record_if_rebuilt": "compatibility.retired.deployment.in_place:record_if_rebuilt",
         "deployment.assemble.build_images:OUTDATED": "compatibility.retired.unused.deployment:OUTDATED",
+        "deployment.assemble.build_images:build": "compatibility.retired.deployment.builds:build",
+        "deployment.assemble.build_images:build_roles": "compatibility.retired.deployment.builds:build_roles",
         "deployment.assemble.built_secrets:review_secret_files": "compatibility.retired.deployment.checks:review_secret_files",
         "deployment.assemble.compose_project:ARCHITECTURES": "deployment.assemble.compilation:ARCHITECTURES",
         "deployment.assemble.compose_project:ComposeDeployment": "compatibility.retired.deployment.compose_deployment:ComposeDeployment",
@@ -242,9 +244,6 @@ CHANGES = Changes(
             "running": "model.release:ReleaseSpec.read",
         },
         "deployment.assemble.architectures:record_if_rebuilt": {"running": "model.release:ReleaseSpec.read"},
-        "deployment.assemble.build_images:build_roles": {
-            "options": "compatibility.retired.deployment.forms:as_options"
-        },
         "deployment.assemble.external_volumes:fetch_external_volumes": {
             "role": "compatibility.retired.deployment.forms:as_role_part"
         },

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import itertools
 import re
 import select
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
@@ -99,47 +100,55 @@ def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool
     return builds_on_node(builder, programs)
 
 
-def build_roles(
+def build_role_images(
     options: DeployOptions,
     directory: Path,
     roles: Mapping[str, ProjectRole],
     display: Display,
     file: Path | None = None,
-    meanwhile: Callable[[], None] = lambda: None,
     labels: Mapping[str, str] = {},
-) -> bool:
-    """Build the roles' images, and return True.
+) -> None:
+    """Build the roles' images. A dry run does so too: only the result tells which services would change."""
+    if command := build_command(options, file):
+        build_containers(
+            directory, images_of(roles), display, [*command, *label_options(shown_labels(display, labels))]
+        )
 
-    A dry run builds too: only the result tells which services would change.
-    """
+
+def images_of(roles: Mapping[str, ProjectRole]) -> list[str]:
+    return [image for role in roles.values() for image in (*role.images.values(), role.image)]
+
+
+def build_command(options: DeployOptions, file: Path | None) -> list[str] | None:
+    """Return vagga's arguments, or None with `--no-build`. Raises DeployFailed if only a node could build."""
     if sys.platform != "linux":
         raise DeployFailed("only a Compose project can be built on a node; deploy these roles from a Linux computer")
     if options.no_build:
-        return True
+        return None
     command = [*(["--file", str(file)] if file else []), "_build", "--layered"]
     builder = requested_builder(options.builder)
     if builder is BuilderKind.NODE:
         raise DeployFailed("these images cannot be built on a node; use `--builder docker` or `--builder buildah`")
     command += [f"--builder={builder}"] if builder else []
-    command += label_options(shown_labels(display, labels))
-    images = [image for role in roles.values() for image in (*role.images.values(), role.image)]
-    build(directory, images, display, command + ["--refresh"] * options.pull, meanwhile)
-    return True
+    return command + ["--refresh"] * options.pull
 
 
-def build(
-    directory: Path,
-    images: Sequence[str],
-    display: Display,
-    command: Sequence[str] = ("_build",),
-    meanwhile: Callable[[], None] = lambda: None,
-) -> None:
-    """Build the images with vagga, which skips those that are up to date. Its cleanup continues in the background.
+def build_containers(directory: Path, images: Sequence[str], display: Display, command: Sequence[str]) -> None:
+    """Build the images with vagga, which skips those that are up to date."""
+    with running_build(directory, images, display, command) as is_building:
+        if is_building:
+            preload_steps()
 
-    `meanwhile` is called unless the first image is ready at once.
+
+@contextlib.contextmanager
+def running_build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str]) -> Iterator[bool]:
+    """Start vagga, and wait for the images at the end of the block. Its cleanup continues in the background.
+
+    Yields False if the first image is ready at once.
     """
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
+        yield False
         return
     output = BuildOutput(display, LAST_LINES)
     process = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
@@ -158,8 +167,7 @@ def build(
     relaying.start()  # Python waits for it at exit
     assert process.stdout is not None
     with process.stdout:
-        if not select.select([process.stdout], [], [], UP_TO_DATE_WITHIN_S)[0]:
-            meanwhile()
+        yield not select.select([process.stdout], [], [], UP_TO_DATE_WITHIN_S)[0]
         names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
     if len(names) < len(containers):
         relaying.join()
@@ -171,7 +179,7 @@ def build(
 
 
 def preload_steps() -> None:
-    """Import what only a new release needs. A command calls this while it waits for a build."""
+    """Import what only a new release needs, while a build has to be waited for anyway."""
     with importing():
         for module in _LATER_STEPS:
             import_module(f"manor.{module}")

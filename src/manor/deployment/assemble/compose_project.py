@@ -28,7 +28,7 @@ from manor.config.errors import visible
 from manor.delivery.progress import Display
 from manor.deployment.assemble import compose_checks
 from manor.deployment.assemble.architectures import describe_restriction
-from manor.deployment.assemble.build_images import build_roles, needs_node, preload_steps
+from manor.deployment.assemble.build_images import build_role_images, needs_node
 from manor.deployment.assemble.built_secrets import check_secret_files
 from manor.deployment.assemble.compilation import (
     ClusterFacts,
@@ -225,7 +225,7 @@ class _LocalBuild(Struct, frozen=True):
         source = self.source
         options = replace(source.options, pull=refresh)
         roles = {source.name: role}
-        build_roles(options, source.root, roles, self.display, source.vagga_file, preload_steps, source.native.labels)
+        build_role_images(options, source.root, roles, self.display, source.vagga_file, source.native.labels)
         return role
 
     def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]:

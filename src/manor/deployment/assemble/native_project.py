@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from manor.client.connection import Connection
 from manor.delivery.releases import read_release
-from manor.deployment.assemble.build_images import build_roles, preload_steps
+from manor.deployment.assemble.build_images import build_role_images
 from manor.deployment.assemble.finish import finish_native
 from manor.deployment.assemble.from_images import read_declaration, release_of
 from manor.deployment.assemble.preflight import (
@@ -76,7 +76,7 @@ class NativeRoles(Struct, frozen=True):
         return fetch_provenance(connection, self.directory, self.roles)
 
     def build(self, session: Session, compiled: _Drafts, review: Review, workspace: ExitStack) -> list[BuiltRelease]:
-        build_roles(self.options, self.directory, self.roles, session.display, None, preload_steps)
+        build_role_images(self.options, self.directory, self.roles, session.display)
         return [finish_native(release_of(self.directory, name, role)) for name, role in self.roles.items()]
 
 

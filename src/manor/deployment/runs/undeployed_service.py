@@ -8,7 +8,7 @@ from pathlib import Path
 from manor.client.connection import Connection
 from manor.delivery.progress import Display
 from manor.delivery.source import find_source
-from manor.deployment.assemble.build_images import build, needs_node
+from manor.deployment.assemble.build_images import build_containers, needs_node
 from manor.deployment.assemble.compilation import Compilation, ComposeSource
 from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.assemble.node_build import open_node_build
@@ -43,7 +43,9 @@ def _build_and_deliver(cluster: Cluster, agent: Client, compose: Compilation, se
             on_node.deliver(release)
     else:
         labels = label_options(compose.native.labels)
-        build(compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered", *labels])
+        build_containers(
+            compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered", *labels]
+        )
         release = _release(compose, container, compose.root / ".vagga" / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value
