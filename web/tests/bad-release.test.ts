@@ -24,12 +24,6 @@ for (const width of [1280, 360]) {
   test(`a release that serves errors is one problem, and its project is not green, at ${width} px`, async (t) => {
     const { page, server, world } = await visit(t, null, PROJECT, {}, { viewport: { width, height: 800 } })
     deployBadRelease(world)
-    server.lines.push({
-      at: Date.now(),
-      node: "node1",
-      instance: "shop/cmd.migrate",
-      text: '----- Starting "shop/cmd.migrate" -----',
-    })
     await page.goto(server.url)
     await page.getByRole("heading", { name: "1 critical problem." }).waitFor()
     assert.equal(await problems(page).count(), 1)
@@ -41,6 +35,12 @@ for (const width of [1280, 360]) {
     assert.deepEqual((await problems(page).innerText()).match(/\d+%/g), ["67%"])
     await page.getByText("web on v20270102.7: 7200 of 10.8k requests failed (67 %)").waitFor()
     await page.getByText("not rolled back automatically, because the schema of db has changed").waitFor()
+    server.lines.push({
+      at: Date.now(),
+      node: "node1",
+      instance: "shop/cmd.migrate",
+      text: '----- Starting "shop/cmd.migrate" -----',
+    })
     await page.getByRole("log").getByText("migrate node1").first().waitFor()
     const text = await page.getByRole("main").innerText()
     assert.deepEqual(text.match(/\d+ (of \S+ requests|failed)/g), ["7200 of 10.8k requests"])

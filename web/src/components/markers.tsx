@@ -47,7 +47,7 @@ export function Markers({ markers, grid, selected, inset }: Props) {
     <div class={`markers ${lines.length >= DENSE_FROM_LINES ? "dense" : ""}`} style={inset}>
       {selected !== undefined && isVisible(selected) && <i style={`left:${100 * position(selected)}%`} />}
       {lines.map(({ lead: { at, kind, href }, markers, position, label }) => {
-        const text = describe(markers)
+        const text = label ? `${label.text}:\n${describe(markers)}` : describe(markers)
         return (
           <a key={at} class={kind} style={`left:${100 * position}%`} href={href} title={text} aria-label={text}>
             {label && <span data-side={label.side}>{label.text}</span>}
