@@ -61,9 +61,23 @@ def test_a_changed_argument_reaches_the_config_and_rebuilds_no_earlier_step(buil
 
 def test_a_base_image_with_the_same_layers_but_another_config_is_a_new_base(build, project):
     layers = [busybox_layer()]
-    for value in ("1", "2"):
+    for edit, value in enumerate("121"):  # in the end, buildah has the image, but its tag names the other
         write_layout(project.root / "other", layers, Env=["PATH=/bin", f"A={value}"])
-        assert (build(text="FROM oci:other\nRUN echo $A > /out\n") / "out").read_text() == f"{value}\n"
+        assert (build(text=f"FROM oci:other\nRUN echo $A > /out\n# {edit}") / "out").read_text() == f"{value}\n"
+
+
+def test_another_user_and_command_store_neither_a_step_nor_the_base_again(build, project):
+    def stored_manifests(value):
+        root = build(text=f'FROM oci:base\nCOPY one.txt /\nUSER {value}\nCMD ["{value}"]\nENTRYPOINT ["echo"]\n')
+        config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
+        assert (config["User"], config["Entrypoint"], config["Cmd"]) == (value, ["echo"], [value])
+        manifests = project.root.glob(".vagga/.cache/buildah/*/data/storage/overlay-images/*/manifest")
+        return sorted((path.stat().st_mtime_ns, path) for path in manifests)
+
+    base, *steps = stored_manifests("1")
+    later_base, *later_steps = stored_manifests("2")
+    assert later_base == base
+    assert len(later_steps) == len(steps) == 2
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ secrets, whose records were on a tmpfs. So this edits the lists of containers/st
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -108,6 +109,17 @@ def stored_diff_ids(cache: Path) -> set[str]:
     except FileNotFoundError:  # nothing was built yet
         return set()
     return {layer.get("diff-digest", "").removeprefix("sha256:") for layer in layers.values()}
+
+
+def has_image(cache: Path, tag: str, image: Path) -> bool:
+    """Return whether a tag in a swept cache names this image in the `dir:` format, going by its manifest's digest."""
+    try:
+        records = _read(cache / _IMAGES).values()
+    except FileNotFoundError:  # nothing was built yet
+        return False
+    digest = "sha256:" + hashlib.sha256((image / "manifest.json").read_bytes()).hexdigest()
+    tagged = (record for record in records if tag in record.get("names", ()))
+    return any(record.get("big-data-digests", {}).get("manifest") == digest for record in tagged)
 
 
 def _read(file: Path) -> Records:

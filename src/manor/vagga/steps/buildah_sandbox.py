@@ -24,7 +24,8 @@ SANDBOX_FILES: Final = {
     "subgid": "root:1:65535\n",
     "containers/policy.json": '{"default": [{"type": "insecureAcceptAnything"}]}',  # skopeo has applied the user's
     "containers/storage.conf": (
-        '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\nrunroot = "/job/run"\n'
+        '[storage]\ndriver = "overlay"\ngraphroot = "/cache/storage"\n'
+        'runroot = "/run/storage"\n'  # in memory, because buildah syncs a file there for every mount
         '[storage.options.overlay]\nignore_chown_errors = "true"\n'  # for a base image's owners above 65535
     ),
     "containers/containers.conf": (

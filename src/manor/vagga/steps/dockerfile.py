@@ -25,7 +25,7 @@ import msgspec
 from manor.config.units import Pattern
 from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet, notice
 from manor.vagga.image_store.buildah_history import record_build, record_failure
-from manor.vagga.image_store.buildah_storage import COMMITTED, stored_diff_ids
+from manor.vagga.image_store.buildah_storage import COMMITTED, has_image, stored_diff_ids
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import (
@@ -53,6 +53,7 @@ from manor.vagga.inputs.dockerfile_syntax import (
 from manor.vagga.inputs.dockerfile_translation import SCRIPTS, STAGED, Translation
 from manor.vagga.inputs.downloads import Fetcher, image_cache_inputs
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
+from manor.vagga.inputs.final_settings import FinalSettings, split_final_settings
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import image_problem, image_reference, short_name
 from manor.vagga.inputs.mount_keys import Dependencies, MountKeys, id_placeholder, short_digest
@@ -361,14 +362,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         job = guest.own_directory(guest.cache("buildah"))
         context = self._copy_context(guest.files, parsed, job)
         others = self._copy_others(guest.files, job)
-        self._check_unchanged(guest, counted, self.counts(ProjectFiles(guest.files.root)))
+        self._check_unchanged(guest, counted, self.counts(guest.files.again()))
 
         rebuild = rebuild_key(guest, self.file, self._build_name, self.rebuild)
-        commands, names, linked = [], {}, guest.own_directory(job.parent)
+        names = {}
+        linked = guest.own_directory(job.parent)
         for number, (image, place) in enumerate(bases.items()):
             link_for_buildah(place, image.architecture or self.architecture, linked / str(number), self.args, rebuild)
             names[image] = f"localhost/{number}-{'-'.join(re.findall('[a-z0-9]+', image.name.lower()[:80]))}"
-            commands.append(["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{names[image]}"])
         options, shared = _credential_options(guest, self._ssh_paths(guest.settings, parsed), uses_ssh=parsed.uses_ssh)
         options += [f"--build-context={name}=/job/{path}" for name, path in others.items()]
         prologue = [f"ARG {name}={CA_BUNDLE}" for name in CERTIFICATE_VARIABLES if guest.settings.certificates]
@@ -386,6 +387,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), downloads)
         translation = Translation(parsed, configs, staged, version, mount_keys)
         text = parsed.render(names, prologue=prologue, rewriter=translation)
+        text, final_settings = split_final_settings(text)
         (job / "Dockerfile").write_text(text)
         shared[SCRIPTS] = str(job / "staged")
         options.append(f"--build-context={STAGED}=/job/staged")
@@ -399,6 +401,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         build = ["buildah", "build", "--layers", "--format=docker", "--pull-never", "--network=host", *options]
         build += ["--ignorefile=/etc/containers/ignore", "--file=/job/Dockerfile", f"--blob-cache=/cache/{COMMITTED}"]
         directory = f"/job/project/{context[0].place}"
+        commands = []
         for stage in () if guest.force else translation.built_first:
             commands.append([*build, f"--target={stage}", "--iidfile=/job/id", directory])
             commands.append(["sh", "-ec", f'sed -i "s/{id_placeholder(stage)}/-$(cat /job/id)/" /job/Dockerfile'])
@@ -411,14 +414,19 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             export = KeptLayout(cache / "export", is_fresh=guest.force or guest.refresh_before > 0)
             export.skip_layers(base_layers)
             has_new_base = not stored_diff_ids(cache).issuperset(base_layers)
+            imports = [
+                ["skopeo", "copy", "--quiet", f"dir:/bases/{number}", f"containers-storage:{tag}"]
+                for number, tag in enumerate(base_tags)
+                if not has_image(cache, tag, linked / str(number))
+            ]
             try:
-                steps = run_sandboxed(guest, cache, job, commands, {"/bases": str(linked), **shared})
+                steps = run_sandboxed(guest, cache, job, imports + commands, {"/bases": str(linked), **shared})
             except BuildahFailed as error:
                 with contextlib.suppress(OSError):  # the disk may be full
                     record_failure(cache, variant, [*error.steps, *base_tags], owner)
                 raise
             refuse_link(job / "config.json")
-            config = _completed((job / "config.json").read_bytes(), parsed.start_interval_s, translation)
+            config = _completed(job / "config.json", final_settings, parsed.start_interval_s, translation)
             exported = export.take_image(self.architecture, result, config)
             restore_holes(exported, cache / "storage", has_new_base=has_new_base)
             steps += [*base_tags, "localhost/result:latest"] if steps else []
@@ -510,10 +518,11 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         return paths
 
 
-def _completed(config: bytes, start_interval_s: float | None, translation: Translation) -> bytes:
+def _completed(config: Path, final: FinalSettings, start_interval_s: float | None, translation: Translation) -> bytes:
     """Put what buildah was not given into the image's config, and remove what it was given in addition."""
-    document = json.loads(config)
+    document = json.loads(config.read_bytes())
     settings = document["config"]
+    settings.update(final)
     if start_interval_s is not None:
         settings.setdefault("Healthcheck", {})["StartInterval"] = round(start_interval_s * 1e9)
     if extra := translation.extra_variables:
