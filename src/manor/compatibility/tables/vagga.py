@@ -110,6 +110,7 @@ CHANGES = Changes(
         "vagga.warm_start.runner:hold": "lock_in_use",
     },
     dataclasses=[
+        "vagga.inputs.file_digests:SelectedFile",
         "vagga.inputs.file_selection:Rule",
         "vagga.inputs.file_selection:Selection",
         "vagga.steps.image_config:VolumePolicy",

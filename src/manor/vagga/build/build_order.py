@@ -158,10 +158,13 @@ def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
 
 def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
     """Build a container whose dependencies are built. Returns its version, or None if another process built it."""
-    images.look_again()  # others were built meanwhile
     maps, store = images.maps(name), images.store
     with exclusive_lock(store.versions / f".{name}.lock", f"builds {name_container(name)}"):
-        if not how.is_needed_anyway and not images.needs_build(name):
+        # Others were built meanwhile. The builder reads the files again, so here only a hit needs them confirmed.
+        images.forget_images()
+        may_be_built = not how.is_needed_anyway and not images.needs_build(name)
+        images.look_again()
+        if may_be_built and not images.needs_build(name):
             return None
         order = _order(images, name, how, maps)
         steps = order.container.setup

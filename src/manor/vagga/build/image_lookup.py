@@ -31,6 +31,10 @@ class Images:
     def look_again(self) -> None:
         """Discard what is memoized about the project's files and images."""
         self.versions = self.versions.again()
+        self.forget_images()
+
+    def forget_images(self) -> None:
+        """Discard the results of `find`, but not the containers' versions."""
         self._found = {}
         while self._held:
             os.close(self._held.pop())

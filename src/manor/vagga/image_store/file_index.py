@@ -38,10 +38,7 @@ def read_entries(file: Path) -> dict[str, Entry]:
     with open(file, encoding="utf-8") as lines:
         for line in lines:
             kind, mode, owner, size, time, content, attributes, path = line.split()
-            if kind == "f" and attributes == "-" and "\\" not in line and "-" not in (content, path):  # most lines
-                attributes = ""
-            else:
-                content, attributes, path = unescape(content), unescape(attributes), unescape(path)
+            content, attributes, path = unescape(content), unescape(attributes), unescape(path)
             if path != "." and not _NOT_NAMES.isdisjoint(path.split("/")):  # path traversal
                 raise PreparationError(f"{file} names `{path}`, which vagga never writes; remove it and build again")
             entries[path] = Entry(kind, int(mode, 8), owner, int(size), int(time), content, attributes)

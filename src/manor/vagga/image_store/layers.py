@@ -16,7 +16,7 @@ import hashlib
 import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -61,10 +61,12 @@ class Layer:
     state: BuildState
     size: int = 0
     parts: tuple[str, ...] = ()
+    # The index, if this process has just written it.
+    _written: Mapping[str, Entry] = field(default_factory=dict, repr=False, compare=False)
 
     def entries(self) -> dict[str, Entry]:
         """Read the layer's index, sorted by path."""
-        return read_entries(self.directory / "files")
+        return dict(self._written) or read_entries(self.directory / "files")
 
     def hiding_paths(self) -> list[str]:
         """The paths that hide those of lower layers: whiteouts and opaque directories."""
@@ -143,7 +145,7 @@ def commit_layer(
         layer = get_layer(store, name)
         assert layer is not None
     replace_link(store.steps / key, f"../.layers/{name}")
-    return layer
+    return replace(layer, _written=entries)
 
 
 def mark_synced(layers: Iterable[Layer]) -> None:

@@ -31,11 +31,12 @@ class UnchangedFiles:
         """Choose among the files that the step is about to write, by their paths in the layer."""
         if self._previous is None:
             return
-        index = self._previous.entries()
+        with open(self._previous.directory / "files", encoding="utf-8") as index:
+            lines = set(index)
         with contextlib.closing(LayerReader()) as reader:
             for path, entry in wanted.items():
                 try:
-                    if index.get(path) == entry and _is_intact(reader.lstat(self._previous.diff, path), entry):
+                    if entry.line(path) in lines and _is_intact(reader.lstat(self._previous.diff, path), entry):
                         self.entries[path] = entry
                 except OSError:  # it is written again
                     continue

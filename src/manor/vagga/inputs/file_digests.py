@@ -10,7 +10,6 @@ import os
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -31,8 +30,7 @@ ENTRIES_MAX: Final = 200_000
 TEXT_BYTES_MAX: Final = 16 << 20
 
 
-@dataclass(frozen=True, slots=True)
-class SelectedFile:
+class SelectedFile(msgspec.Struct, frozen=True, gc=False):
     """A selected file, symlink or directory.
 
     Attributes:
