@@ -186,10 +186,10 @@ class _Push:
 
     def _negotiate_format(self, asked: str, targets: Sequence[str], nodes: Mapping[str, NodeInfo]) -> None:
         """Before anything is uploaded, name the nodes that are too old for the manifest."""
-        plain = self.manifest.without_attributes()
         reports = filter(None, (nodes[host].report for host in targets))
         sandboxes = (report.sandboxes.get(self.options.sandbox) for report in reports)
-        if any(sandbox and sandbox.images.get(self.name) == plain.id for sandbox in sandboxes):
+        held_ids = {sandbox.images[self.name] for sandbox in sandboxes if sandbox and self.name in sandbox.images}
+        if held_ids and (plain := self.manifest.without_attributes()).id in held_ids:
             self.display.say(f"{self.name} is already on the cluster without file owners and modes, and stays so")
             self.manifest = plain
             return
@@ -200,7 +200,7 @@ class _Push:
                 old = [host for host, is_new in zip(targets, results, strict=True) if not is_new]
         if old and runs_without_attributes(self.source.root):
             self.display.say(f"{self.name} goes without file owners and modes: manor on {', '.join(old)} is too old")
-            self.manifest = plain
+            self.manifest = self.manifest.without_attributes()
         elif old:
             raise DeliveryError(
                 f"{self.name} has file owners and modes, which manor on {', '.join(old)} is too old to receive; "

@@ -42,38 +42,39 @@ def counted_mounts(release: BuiltRelease, sources: BindSources) -> list[MountRec
     """Return the release's mounts with the file counts of writable directories, for `plan/lacking_files.py`."""
     volumes = sources.undeclared_directories()
     counts = {}
-    for source, files in _files_by_source(release).items():
+    for source in _mounted_sources(release):
         volume = volumes.get(source.resolve())
         if volume is not None:
+            files = set(_shipped_files(release, source))
             tracked = {f"{source}/{path}" for path in tracked_files(source)}
             counts[volume] = FileCounts(total=len(files), untracked=len(files - tracked))
     return [replace(record, counts=counts.get(record.volume)) for record in release.spec.mounts]
 
 
 def _databases_with_wal(release: BuiltRelease) -> Iterator[Path]:
-    for files in _files_by_source(release).values():
-        for file in files:
+    for source in _mounted_sources(release):
+        databases = (file for file in _shipped_files(release, source) if file.endswith((".db", ".sqlite", ".sqlite3")))
+        for file in databases:
             with contextlib.suppress(OSError):
-                if file.endswith((".db", ".sqlite", ".sqlite3")) and os.path.getsize(f"{file}-wal"):
+                if os.path.getsize(f"{file}-wal"):
                     yield Path(file)
 
 
-def _files_by_source(release: BuiltRelease) -> dict[Path, set[str]]:
-    """Return the local paths of the files that the release has from each mounted path."""
-    files: dict[Path, set[str]] = {}
+def _mounted_sources(release: BuiltRelease) -> list[Path]:
+    built = (mounted for image, mounted in release.mounted.items() if release.root_of(image))
+    return list(dict.fromkeys(source for mounted in built for source in mounted.values()))
+
+
+def _shipped_files(release: BuiltRelease, source: Path) -> Iterator[str]:
+    """Yield the local paths of the files that the release's images have from a mounted path."""
+    from manor.delivery.manifest import read_cached_hashes
+
+    local = str(source)
     for image, mounted in release.mounted.items():
         root = release.root_of(image)
         if root is None:
             continue
-        for inside, source in mounted.items():
-            files.setdefault(source, set()).update(_shipped_files(root, inside, source))
-    return files
-
-
-def _shipped_files(root: Path, inside: str, source: Path) -> Iterator[str]:
-    """Return the local paths of the files that an image has at or below `inside`."""
-    from manor.delivery.manifest import read_cached_hashes
-
-    for path in map(os.fsdecode, read_cached_hashes(root.parent / "files", os.fsencode(inside))):
-        if path == inside or path.startswith(f"{inside}/"):
-            yield f"{source}{path.removeprefix(inside)}"
+        for inside in (inside for inside in mounted if mounted[inside] == source):
+            for path in map(os.fsdecode, read_cached_hashes(root.parent / "files", os.fsencode(inside))):
+                if path == inside or path.startswith(f"{inside}/"):
+                    yield local + path.removeprefix(inside)

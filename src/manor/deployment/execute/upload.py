@@ -110,7 +110,11 @@ def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publis
     for missing in images_to_send(agent, release) if has_several else [{release.image_name: release.image}]:
         if publish:
             missing.pop(release.image_name, None)
-        small = {name: path for name, path in missing.items() if _is_small_top_layer(release.source_of(path).root)}
+        small = {
+            name: path
+            for name, path in missing.items()
+            if len(missing) > 1 and _is_small_top_layer(release.source_of(path).root)
+        }
         for name, path in missing.items():
             if name not in small:
                 send(name, path)
