@@ -18,8 +18,8 @@ CONTEXT_MAX: Final = 100
 ESCAPE_SEQUENCE: Final = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|[ -/]*[0-~])")
 CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;:]*m)")
-# lithos logs each start and exit in this format.
-_MARKER: Final = re.compile(r'(?P<before>(\S+ )?----- (Starting|Process) ")[^"]+(?P<after>".* -----)')
+# lithos logs what happens to a container in this format.
+_MARKER: Final = re.compile(r'(?P<before>(\S+ )?----- [^"]*")(?P<name>[^"]+)(?P<after>".* -----)')
 
 
 def printable(text: str, *, colour: bool = False) -> str:
@@ -50,10 +50,13 @@ class OutputLine(msgspec.Struct, frozen=True, omit_defaults=True):
         return printable(self.text.strip("\r").replace("\r", " "))
 
     def for_display(self) -> OutputLine:
-        """Return the line with the instance's name as users see it, also in the marker of a start or an exit."""
+        """Return the line with the instance's name as users see it, also in lithos' own markers."""
         name = name_instance(self.instance)
         marker = _MARKER.fullmatch(self.text)
-        text = self.text if marker is None else marker["before"] + name + marker["after"]
+        text = self.text
+        # The name of a job's run ends with its pid.
+        if marker is not None and marker["name"].startswith(self.instance):
+            text = marker["before"] + name + marker["after"]
         return msgspec.structs.replace(self, instance=name, text=text)
 
 

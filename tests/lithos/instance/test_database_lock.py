@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from manor.lithos.instance.database_lock import CLAIMS_FILE, WRITER_FILE
+from manor.model.names import name_instance
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 
@@ -87,7 +88,7 @@ def sql(node, instance, text):
 
 
 def wait_for_waiting(node, instance, holder):
-    expected = f"waits for {holder}, which runs PostgreSQL on the volume `data`"
+    expected = f"waits for {name_instance(holder)}, which runs PostgreSQL on the volume `data`"
     wait_until(lambda: node.error(instance) == expected, node.describe)
     status = node.instances()[instance]
     assert (status.state, status.database, status.pid) == ("waiting", "data", None)
@@ -144,5 +145,5 @@ def test_one_replica_gets_a_new_directory_and_clients_and_other_databases_run_be
     for words in ([], ["sh", "-c", "postgres -D /data"]):
         server = run(node, "--one-off", "shop", "db", *words)
         assert server.returncode != 0
-        assert f"{holder}, which runs PostgreSQL on the volume `data`; stop that one" in server.stderr
+        assert f"{name_instance(holder)}, which runs PostgreSQL on the volume `data`; stop that one" in server.stderr
     assert lock_file.read_text() == before

@@ -57,8 +57,8 @@ def test_one_of_several_replicas_becomes_the_server_and_the_next_takes_over(node
 
     assert run(node, "db-a", "sh", "-c", "echo dump > /data/dump; echo done").stdout == "done\n"
     second = run(node, "db-a", "sh", "-c", "true; mysqld")
-    assert second.returncode == 1 and "cannot run a second server beside shop/db-a." in second.stderr
-    assert "a second server would corrupt the data of shop/db-a." in run(node, "db-a").stderr
+    assert second.returncode == 1 and "cannot run a second server beside shop/db." in second.stderr
+    assert "a second server would corrupt the data of shop/db." in run(node, "db-a").stderr
 
     node.switch({"db-b": entry("server")})
     wait_until(lambda: node.said("serving") == 2 and node.states() == {"shop/db-b.0": "ready"}, node.describe)

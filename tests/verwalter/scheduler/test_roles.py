@@ -225,7 +225,7 @@ def test_a_timeout_names_the_instance_that_was_too_slow() -> None:
     assert answer_to(play, role="site", action="start_update", version="v2")["ok"]
     (host,) = (host for host, entries in counts(after(play, 0.1)).items() if entries.get("web-b"))
     reason = role(after(play, 1))["failed_versions"]["v2"]["reason"]
-    assert reason == f"no progress within 10 s; waited for web of v2 to become ready; {host}: web-b.0 is starting"
+    assert reason == f"no progress within 10 s; waited for web of v2 to become ready; {host}: web.0 is starting"
 
 
 def test_a_first_version_that_never_came_up_holds_up_no_other() -> None:

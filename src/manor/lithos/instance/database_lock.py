@@ -42,6 +42,7 @@ from manor.lithos.instance.volume_sharers import (
     observe_neighbors,
     write_runtime_file,
 )
+from manor.model.names import name_instance
 
 _YIELDS_FOR_S: Final = 2.5  # longer than the master takes to try a deferred start again
 _COMMAND_RETRY_S: Final = 0.25
@@ -86,7 +87,7 @@ def _admit(starting: Sharer, host: Host) -> list[str]:
             if volume is None:
                 continue
             served.add(claim.server)
-            cause = f"{holder.record.name}, which runs {claim.server} on the volume `{volume}`"
+            cause = f"{name_instance(holder.record.name)}, which runs {claim.server} on the volume `{volume}`"
             own = [mine for mine in starting.held if mine.server == claim.server]
             is_named = any(is_same_directory(mine.directory, claim.directory) for mine in own)
             has_own_directory = bool(own) and not claim.is_observed  # or else such commands name the wrong one
@@ -140,7 +141,8 @@ def _require_turn(starting: Sharer, others: Sequence[Sharer], served: set[str], 
     if predecessor is not None:
         if predecessor.owner == "master":
             _awaited_mark(predecessor, host).touch()
-        raise StartsInTurn(f"waits for {predecessor.name} to finish starting, because they write to the same volume")
+        name = name_instance(predecessor.name)
+        raise StartsInTurn(f"waits for {name} to finish starting, because they write to the same volume")
     with contextlib.suppress(FileNotFoundError):
         mark = _awaited_mark(starting.record, host)
         if 0 <= time.time() - mark.stat().st_mtime < _YIELDS_FOR_S:

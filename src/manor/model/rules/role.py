@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.model.declaration import OF_THE_ROLE, Daemon, Role
+from manor.model.names import name_instance
 from manor.model.release import ServiceRecord
 from manor.model.reports import Instance
 from manor.model.responses import Phase
@@ -354,7 +355,7 @@ class RoleRound:
                 for name in self.instance_names(daemon, slot, host, count):
                     instance = node.instances.get(f"{self.sandbox}/{name}")
                     if instance is None or instance.state not in (READY, COMPLETED):
-                        yield f"{host}: {name} is {instance.state if instance else 'not reported'}"
+                        yield f"{host}: {name_instance(name)} is {instance.state if instance else 'pending'}"
 
     def _is_old(self, since: int, min_age: int) -> bool:
         if self.now - since >= min_age:
