@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from manor.cli.services import ps
+from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.execute import scaling
@@ -97,7 +98,7 @@ def test_scaling_up_waits_for_new_nodes_to_get_the_image(monkeypatch):
     assert scaling.nodes_without_images(before, "shop", {"web": 1, "db": 1}) == []
     views, messages = [before, before, after], []
     show(monkeypatch, lambda: views.pop(0))
-    scaling.wait_for_images(None, "shop", {"web": 4}, messages.append)
+    scaling.wait_for_images(Connection(None), "shop", {"web": 4}, messages.append)
     assert (views, messages) == ([], ["waiting for the image on empty, fetching, joined"])
 
 

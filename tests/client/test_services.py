@@ -29,7 +29,7 @@ def agent():
 
 def test_counts_are_set_together_or_not_at_all(cluster):
     with pytest.raises(ManorError, match="`task` is a job without a schedule"):
-        send_counts(agent(), "shop", {"app": 3, "task": 2})
+        send_counts(Connection(agent()), "shop", {"app": 3, "task": 2})
     assert cluster.view().services("shop")["app"].manual_count is None
     assert cluster.manor("scale app=3 queue=0") == 0
     assert [change["counts"] for change in cluster.changes] == [{"app": 3, "queue": 0}]
@@ -63,7 +63,7 @@ def test_a_service_that_is_ready_and_then_crashes_fails_the_command_and_its_repe
 def start_again(cluster):
     """As a restore does."""
     cluster.manor("stop app")
-    send_counts(agent(), "shop", {"app": None})
+    send_counts(Connection(agent()), "shop", {"app": None})
 
 
 def test_a_restore_fails_if_its_service_is_ready_and_then_crashes(cluster):

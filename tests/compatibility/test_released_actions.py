@@ -8,6 +8,7 @@ import pytest
 from manor.cli.nodes import removal
 from manor.client import connection
 from manor.deployment.execute import updates
+from manor.deployment.execute.scaling import send_counts
 from manor.model.role_state import ClusterState
 from manor.verwalter.ctl import actions as ctl
 from manor.verwalter.scheduler.roles import operator_actions
@@ -71,3 +72,10 @@ def test_documents_are_applied():
     assert cluster.allowed_domains["a.example.com"].role == "a"
     assert cluster.modes["n"].until_ts == 1005
     assert cluster.volumes["a/b"].host == "n"
+
+
+def test_a_step_still_takes_a_bare_client():
+    sent = []
+    with pytest.warns(DeprecationWarning, match="is deprecated"):
+        send_counts(agent=SimpleNamespace(send_action=sent.append), project="shop", counts={"web": 2})
+    assert [(action["action"], action["daemon"], action["count"]) for action in sent] == [("scale", "web", 2)]

@@ -278,7 +278,7 @@ class BusyCluster:
 
     def deploy(self, version):
         release = release_with({}, name="site", version=version)
-        updates.begin(self, release, LinesDisplay())
+        updates.begin(Connection(self), release, LinesDisplay())
 
 
 @pytest.mark.parametrize(
@@ -326,7 +326,7 @@ def test_a_deploy_waits_for_a_rollback_that_starts_just_before_its_action():
         get=decoding(lambda path: LED if path == "/v1/status" else {"site": {"version": "v1", "update": next(states)}}),
         send_action=lambda _: responses.pop(0),
     )
-    updates.begin(agent, release_with({}, name="site", version="v3"), LinesDisplay())
+    updates.begin(Connection(agent), release_with({}, name="site", version="v3"), LinesDisplay())
     assert responses == []
 
 

@@ -386,7 +386,7 @@ def test_two_servers_on_one_directory_are_a_hazard(second, hazards):
 
 
 def skip_the_plan(session, changes, *_):
-    send_counts(session.connection.agent, "shop", changes[0].wanted.counts)
+    send_counts(session.connection, "shop", changes[0].wanted.counts)
 
 
 @pytest.mark.parametrize(

@@ -50,7 +50,7 @@ def printed(*polls, routes=ROUTES, certificate=None):
     def get(path, kind=object):
         return msgspec.convert(fixed[path] if path in fixed else left.pop(0) if left else polls[-1], kind)
 
-    lines = list(served_routes.describe_served(SimpleNamespace(get=get), routes))
+    lines = list(served_routes.describe_served(Connection(SimpleNamespace(get=get)), routes))
     assert not left
     return lines
 
@@ -152,8 +152,9 @@ def test_repeating_the_deployment_fails_again(port_taken, monkeypatch):
 
 
 def test_a_domain_that_another_project_took_meanwhile_fails_the_deployment(port_taken):
+    routes = declared_routes("shop/db", {"domains": ["race.test:80"]})
     with pytest.raises(DeployFailed, match=r"no node serves domain race\.test of shop/db: taken"):
-        list(served_routes.describe_served(port_taken, declared_routes("shop/db", {"domains": ["race.test:80"]})))
+        list(served_routes.describe_served(Connection(port_taken), routes))
 
 
 def test_a_rollback_to_a_taken_port_fails(port_taken, monkeypatch):

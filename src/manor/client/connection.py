@@ -148,6 +148,11 @@ class Connection:
             queried=lambda: snapshot.forwarded_to or queried_node(self.agent),
         )
 
+    def reporting_to(self, say: Say) -> Connection:
+        """Return a connection for one step of a change, with its own output. No earlier response is used again."""
+        self._responses.clear()
+        return Connection(self.agent, say)
+
     def leave(self) -> None:
         """Choose the node again before the next request. One with a leader is preferred."""
         self._led_at = -math.inf

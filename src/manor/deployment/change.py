@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
+from manor.client.wait import to_stderr
 from manor.deployment.execute.executor import execute_plans
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
 from manor.deployment.execute.verifier import report_unverified, verify_goals
@@ -86,17 +87,16 @@ def verify_plans(session: Session, changes: Sequence[Change], plans: Sequence[Pl
     if options.no_follow:
         report_unverified(session, goals)
         return
-    # The connection may still have responses from before the change, so its client is queried directly.
-    agent = session.connection.agent
     try:
         verify_goals(session, goals, wait_for_verdict=options.wait_for_verdict)
     except DeployFailed as error:
+        agent = session.connection.agent
         advice = [line for change, plan in pairs for line in _advise_after_failure(agent, change.state, plan)]
         if advice:
             raise DeployFailed("\n".join([str(error), *advice])) from error
         raise
     changed = [goal.project for goal in goals if goal.version or goal.counts or goal.ready]
-    warn_of_silent_nodes(agent, changed, session.warn)
+    warn_of_silent_nodes(session.connection.reporting_to(to_stderr), changed, session.warn)
 
 
 def new_versions(plans: Sequence[Plan]) -> dict[str, str]:

@@ -12,7 +12,11 @@ from manor.provision.clusters import Cluster
 
 @dataclass(frozen=True)
 class Session:
-    """One command's connection to the cluster, and its output, which also shows what the connection waits for."""
+    """One command's connection to the cluster, and its output, which also shows what the connection waits for.
+
+    Actions and waits go through `connection`. Its bare client is for uploads, the volumes' nodes, and the reads that
+    only add to a message, which must not be retried.
+    """
 
     connection: Connection
     display: Display

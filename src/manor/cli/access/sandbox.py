@@ -163,7 +163,7 @@ def _allow(context: Context) -> None:
         allow(context.cluster, options.name, needed, print)
     for domain in options.domain:
         with changes.attempt(domain, f"{domain} is allowed"):
-            apply_action(context.agent, AllowDomain(domain=domain, project=options.name))
+            apply_action(context.connection, AllowDomain(domain=domain, project=options.name))
         print(f"{options.name} may serve {domain} below another project's wildcard")
 
 
@@ -193,9 +193,9 @@ def _revoke_domains(context: Context) -> None:
     for domain in allowed if options.all else options.domain:
         if domain in allowed:
             with changes.attempt(domain, f"{domain} is revoked"):
-                apply_action(context.agent, AllowDomain(domain=domain, project=None))
+                apply_action(context.connection, AllowDomain(domain=domain, project=None))
             context.connection.wait(partial(_domain_revoked, domain), within_s=CONFIRMED_WITHIN_S)
-            wait_for_withdrawal(context.agent, context.warn)
+            wait_for_withdrawal(context.connection, context.warn)
         print(f"{options.name} may not serve {domain} below another project's wildcard")
 
 

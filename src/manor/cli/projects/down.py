@@ -85,7 +85,7 @@ def _down(context: Context) -> None:
         effects.append(f"delete the {noun} {', '.join(doomed)} for good")
     if _is_removed(view.schedule, project) and not options.dry_run:  # an earlier command may not have seen it stop
         context.connection.wait(partial(project_stopped, project), within_s=SETTLES_WITHIN_S)
-        refuse_cut_off_nodes(context.agent, project, None, context.is_running)
+        refuse_cut_off_nodes(context.connection, project, None, context.is_running)
     if doomed:
         access = _access(context)
         report_findings(inspect_removal(access, [_plan_removal(access, name) for name in doomed]), to_stderr)
@@ -172,14 +172,14 @@ def remove_project(
     before = describe_roles(schedule, {}, ()).get(role, RoleInfo())
     try:
         with changes.attempt(role, f"{role} is removed from the schedule until the next `manor deploy`"):
-            apply_action(agent, Remove(role=role))
+            apply_action(connection, Remove(role=role))
     except DeployFailed:
         if not _is_removed(schedule, role):  # else this is a repetition
             raise
     with warning_of_kills(connection, partial(print, file=sys.stderr)):
         connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
-    refuse_cut_off_nodes(agent, role, None, is_running)
-    wait_for_withdrawal(agent, _warn)
+    refuse_cut_off_nodes(connection, role, None, is_running)
+    wait_for_withdrawal(connection, _warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
     warn_of_silent_nodes(connection, [role], _warn)
 

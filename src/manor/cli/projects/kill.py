@@ -87,7 +87,7 @@ def _kill(context: Context, view: ClusterView, project: str, names: Sequence[str
         return
     require_root(context, {run.node for run in runs}.union(*(_killable(view, project, name) for name in names)))
     if runs:
-        send_counts(context.agent, project, counts)  # the leader may still refuse them
+        send_counts(context.connection, project, counts)  # the leader may still refuse them
         stop_runs(context, project, runs, LinuxSignal.SIGKILL)
     with warning_of_disruptions(session, plans):
         execute_plans(session, plans, options)

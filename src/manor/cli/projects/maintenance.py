@@ -49,7 +49,7 @@ def _run(context: Context) -> None:
         require_feature(context.agent, Feature.MAINTENANCE, "for this")
     services = ", ".join(names) or "all services"
     with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
-        apply_action(context.agent, SetMaintenance(role=project, on=is_on, daemons=names, page=page))
+        apply_action(context.connection, SetMaintenance(role=project, on=is_on, daemons=names, page=page))
     wait_for_maintenance(context.agent, project, names, is_on=is_on, page=page)
     print(f"{project}: maintenance is {options.mode} for {services}")
 

@@ -17,7 +17,7 @@ def _run(context: Context) -> None:
         raise ManorError(f"{project}: the update is paused; {remedy}")
     result = f"the update of {project} proceeds"
     with changes.attempt(project, result):
-        apply_action(context.agent, Proceed(role=project))
+        apply_action(context.connection, Proceed(role=project))
     print(result)
 
 

@@ -80,7 +80,7 @@ def _stop(context: Context) -> None:
     if not options.dry_run:
         if runs:
             require_root(context, {run.node for run in runs})
-            send_counts(context.agent, project, counts)  # or the end of a run would start the next
+            send_counts(context.connection, project, counts)  # or the end of a run would start the next
             stop_runs(context, project, runs)
         carry_out(session, [change], plans, options)
         if jobs and names:

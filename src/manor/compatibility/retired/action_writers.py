@@ -47,7 +47,7 @@ def act(agent: Client, **action: Any) -> dict[str, Any]:
 def send_action(agent: Client, role: str, **action: object) -> None:
     from manor.deployment.execute.updates import apply_action
 
-    apply_action(agent, _untyped(Action, action)(role=role))
+    apply_action(Connection(agent), _untyped(Action, action)(role=role))
 
 
 def send_checked_action(
@@ -60,7 +60,7 @@ def send_checked_action(
 ) -> None:
     from manor.deployment.execute.updates import change_version
 
-    while unseen := change_version(agent, _untyped(VersionChange, action)(role=role), accepted, change):
+    while unseen := change_version(Connection(agent), _untyped(VersionChange, action)(role=role), accepted, change):
         confirm(unseen)
         accepted = [*accepted, *unseen]
 

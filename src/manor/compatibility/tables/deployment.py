@@ -234,6 +234,7 @@ CHANGES = Changes(
     ],
     keywords={
         "deployment.assemble.preflight": {"reads": "connection"},
+        "deployment.execute": {"agent": "connection"},
         "deployment.release:BuiltRelease": {"deliver_images": "node_build", "explain": "compose"},
         "deployment.session:Session": {"agent": "connection"},
     },
@@ -264,8 +265,45 @@ CHANGES = Changes(
             "running": "model.release:ReleaseSpec.read",
         },
         "deployment.assemble.shipped_notices:check_shipped_files": {"current": "model.release:ReleaseSpec.read"},
-        "deployment.execute.rollback:dismiss_rollback": {"role": "compatibility.retired.deployment.forms:as_role_info"},
-        "deployment.execute.updates:roll_back": {"update": "compatibility.retired.deployment.forms:as_update"},
+        "deployment.execute.ingress_changes:wait_for_withdrawal": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.rollback:dismiss_rollback": {
+            "connection": "compatibility.retired.deployment.session:as_connection",
+            "role": "compatibility.retired.deployment.forms:as_role_info",
+        },
+        "deployment.execute.rollback:report_rollback": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.scaling:send_counts": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.scaling:wait_for_images": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.served_routes:check_served": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.served_routes:describe_served": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.silent_nodes:refuse_cut_off_nodes": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.silent_nodes:warn_of_silent_nodes": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.updates:begin": {"connection": "compatibility.retired.deployment.session:as_connection"},
+        "deployment.execute.updates:restart_service": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
+        "deployment.execute.updates:roll_back": {
+            "connection": "compatibility.retired.deployment.session:as_connection",
+            "update": "compatibility.retired.deployment.forms:as_update",
+        },
+        "deployment.execute.updates:start_update": {
+            "connection": "compatibility.retired.deployment.session:as_connection"
+        },
         "deployment.execute.upload:deliver_all": {"present": "compatibility.retired.deployment.forms:as_role_infos"},
         "deployment.execute.upload:next_version": {"present": "compatibility.retired.deployment.forms:as_role_infos"},
         "deployment.plan.guarantees:advise_on_overlap": {"release": "model.release:ReleaseSpec.read"},

@@ -74,4 +74,4 @@ def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
         if role.failed_versions:
             from manor.deployment.execute.rollback import dismiss_rollback
 
-            dismiss_rollback(session.connection.agent, name, role, session.display)
+            dismiss_rollback(session.connection, name, role, session.display)

@@ -29,10 +29,10 @@ from manor.model.names import name_nodes
 T = TypeVar("T")
 
 
-def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
+def wait_for_withdrawal(connection: Connection, warn: Callable[[str], None]) -> None:
     """Wait until no node serves a route that the schedule no longer has. It only warns if that is not observed."""
     try:
-        behind = _wait(agent, routes_withdrawn)
+        behind = _wait(connection, routes_withdrawn)
     except ClientError as error:
         warn(visible(describe_unknown(error)))
         return
@@ -43,26 +43,26 @@ def wait_for_withdrawal(agent: Client, warn: Callable[[str], None]) -> None:
 def wait_for_maintenance(
     agent: Client, role: str, daemons: Collection[str], *, is_on: bool, page: str | None = None
 ) -> None:
-    _require_applied(_wait(agent, partial(maintenance_applied, role, daemons, is_on, page=page)))
+    _require_applied(_wait(Connection(agent), partial(maintenance_applied, role, daemons, is_on, page=page)))
 
 
 def wait_for_refusals(agent: Client, role: str, sandboxes: Mapping[str, SandboxConfig]) -> None:
     def forbids(node: str, route: Route) -> bool:
         return node in sandboxes and bool(sandbox_problem(route, sandboxes[node].allowances))
 
-    _require_applied(_wait(agent, partial(forbidden_routes_closed, role, forbids)))
+    _require_applied(_wait(Connection(agent), partial(forbidden_routes_closed, role, forbids)))
 
 
 def wait_for_certificates(agent: Client) -> None:
-    _require_applied(_wait(agent, certificates_served))
+    _require_applied(_wait(Connection(agent), certificates_served))
 
 
 def describe_unknown(error: ClientError) -> str:
     return f"cannot tell whether the ports and domains are served: {error}; see `manor status`"
 
 
-def _wait(agent: Client, condition: Callable[[ClusterSnapshot], Outcome[T]]) -> T:
-    return Connection(agent).wait(
+def _wait(connection: Connection, condition: Callable[[ClusterSnapshot], Outcome[T]]) -> T:
+    return connection.reporting_to(to_stderr).wait(
         condition, within_s=math.inf, every_s=FAST_POLL_S, unknown_within_s=CONFIRMED_WITHIN_S
     )
 

@@ -30,7 +30,7 @@ def start_migrations(session: Session, project: str, version: str) -> None:
         update = snapshot.roles.get(project, RoleInfo()).update
         try:
             with changes.attempt(project, f"the migrations of {project} continue; deploy again to follow them"):
-                apply_action(session.connection.agent, Migrate(role=project, version=version))
+                apply_action(session.connection, Migrate(role=project, version=version))
         except DeployFailed as refusal:
             if update is None:
                 return Failed(str(refusal))
@@ -59,7 +59,7 @@ def finish_migrations(session: Session, project: str, jobs: Sequence[str]) -> No
         show_row(session.display, job, "done")
     for service in sorted({*role.crash_loops, *role.given_up}):
         show_row(session.display, service, "restarting")
-        restart_service(session.connection.agent, project, service, session.note)
+        restart_service(session.connection, project, service, session.note)
 
 
 def _failure(session: Session, project: str, role: RoleInfo, jobs: Sequence[str], since_ms: int) -> DeployFailed:

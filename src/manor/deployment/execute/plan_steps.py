@@ -16,14 +16,14 @@ from manor.deployment.session import Session
 
 def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
     """Send a plan's steps to the scheduler. Raises ManorError."""
-    agent = session.connection.agent
+    connection = session.connection
     if plan.release is None and plan.goal.version is not None:  # an earlier command has begun it
         changes.made(plan.project, describe_continuing(plan.project, plan.goal.version))
     if plan.release is None and plan.done_release is not None and (version := plan.done_release.role.destination):
-        permit_empty(agent, plan.project, version, options.allow_empty)
+        permit_empty(connection, plan.project, version, options.allow_empty)
     if plan.release is not None and plan.release.built is not None:
         show_step(session.display, plan.project, f"deploying {plan.release.version}")
-        begin(agent, plan.release.built, session.display, options.allow_empty)
+        begin(connection, plan.release.built, session.display, options.allow_empty)
     elif plan.release is not None:
         _roll_back(session, plan, plan.release, options)
     elif plan.done_release is not None and (jobs := plan.services_to(Action.RUN_JOB)):
@@ -33,10 +33,10 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
         if not options.no_follow:
             finish_migrations(session, plan.project, jobs)
     if any(count != 0 for count in plan.counts.values()):
-        wait_for_images(agent, plan.project, plan.counts, session.note)
-    send_counts(agent, plan.project, plan.counts)
+        wait_for_images(connection, plan.project, plan.counts, session.note)
+    send_counts(connection, plan.project, plan.counts)
     for service in plan.services_to(Action.RESTART):
-        restart_service(agent, plan.project, service, session.note)
+        restart_service(connection, plan.project, service, session.note)
         session.display.say(f"{plan.project}/{service} is restarted")
 
 

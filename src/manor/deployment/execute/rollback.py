@@ -29,29 +29,29 @@ def request_rollback(
     session: Session, name: str, role: RoleInfo, target: str, options: ChangeOptions, accepted: Sequence[str]
 ) -> list[str]:
     """Start the rollback, or return the leader's hazards beyond `accepted`. Raises DeployFailed."""
-    agent = session.connection.agent
     change = f"the rollback of {name} to {target} continues; `manor rollback -p {name} {target}` follows it"
     if role.rollback_to is UNSET:
         with changes.attempt(name, change):
-            roll_back(agent, name, target, role.update, session.display)
+            roll_back(session.connection, name, target, role.update, session.display)
     else:
         # A scheduler that does not know `exact` refuses any version but its own choice.
         exact = options.version is not None or target != role.rollback_to
         action = Rollback(role=name, version=target, exact=exact, allow_empty=list(options.allow_empty))
-        if unseen := change_version(agent, action, accepted, change):
+        if unseen := change_version(session.connection, action, accepted, change):
             return unseen
     show_row(session.display, name, f"rolling back to {target}")
     return []
 
 
-def report_rollback(agent: Client, name: str, version: str, began_at: float, display: Display) -> None:
+def report_rollback(connection: Connection, name: str, version: str, began_at: float, display: Display) -> None:
     """Name the shipped files that a finished rollback has skipped, and the jobs that it has left running."""
     condition = partial(slot_in_force, name, version)
-    slot = Connection(agent, display.say).wait(condition, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False)
+    connection = connection.reporting_to(display.say)
+    slot = connection.wait(condition, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False)
     if slot and any(setup.shipped_volumes for setup in (*slot.daemons.values(), *slot.commands.values())):
-        for notice in fetch_shipped_notices(agent, name, began_at):
+        for notice in fetch_shipped_notices(connection.agent, name, began_at):
             display.say(notice)
-    report_abandoned_jobs(agent, name, version, display)
+    report_abandoned_jobs(connection.agent, name, version, display)
 
 
 def report_abandoned_jobs(agent: Client, name: str, version: str, display: Display) -> None:
@@ -73,7 +73,7 @@ def report_abandoned_jobs(agent: Client, name: str, version: str, display: Displ
                 display.say(f"warning: {name}: {text}")
 
 
-def dismiss_rollback(agent: Client, name: str, role: RoleInfo, display: Display) -> None:
+def dismiss_rollback(connection: Connection, name: str, role: RoleInfo, display: Display) -> None:
     """Remove an automatic rollback from the list of problems.
 
     Whoever deploys the running release has taken the bad change back.
@@ -82,8 +82,8 @@ def dismiss_rollback(agent: Client, name: str, role: RoleInfo, display: Display)
         return
     from manor.client.problems import fetch_problems
 
-    for problem in fetch_problems(agent).problems:
+    for problem in fetch_problems(connection.agent).problems:
         if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:
             with contextlib.suppress(DeployFailed):  # an older or custom scheduler
-                apply_action(agent, Dismiss(role=name))
+                apply_action(connection, Dismiss(role=name))
                 display.say(f"{name}: the rollback of {problem.subject} is no longer listed as a problem")

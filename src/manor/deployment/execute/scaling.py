@@ -9,11 +9,10 @@ from typing import Final
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, ClusterView, fetch_schedule
-from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
+from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting, to_stderr
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
-from manor.http.client import Client
 from manor.model.actions import Scale
 from manor.model.reports import NodeReport
 from manor.model.views.services import ServiceStatus
@@ -21,7 +20,9 @@ from manor.model.views.services import ServiceStatus
 IMAGES_WITHIN_S: Final = 120.0  # as long as an update waits for them
 
 
-def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]) -> None:
+def wait_for_images(
+    connection: Connection, project: str, counts: Mapping[str, int | None], say: Callable[[str], None]
+) -> None:
     """Wait until new nodes have fetched the images.
 
     The scheduler would skip them, and never moves an instance later.
@@ -32,7 +33,7 @@ def wait_for_images(agent: Client, project: str, counts: Mapping[str, int | None
         return Waiting("the image", lacking) if lacking else Done(None)
 
     try:
-        Connection(agent, say).wait(images_fetched, within_s=IMAGES_WITHIN_S, quiet_s=0)
+        connection.reporting_to(say).wait(images_fetched, within_s=IMAGES_WITHIN_S, quiet_s=0)
     except DeadlineExceeded as error:
         lacking = ", ".join(error.waiting.nodes)
         say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
@@ -64,22 +65,22 @@ def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> 
     return not images <= report.sandboxes[sandbox].images.keys()
 
 
-def send_counts(agent: Client, project: str, counts: Mapping[str, int | None]) -> None:
+def send_counts(connection: Connection, project: str, counts: Mapping[str, int | None]) -> None:
     """Override counts, or with None return to the file's: all or none, if the scheduler can do that."""
     wanted: dict[str, int | str] = {name: "auto" if count is None else count for name, count in counts.items()}
     for name in counts:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not changed")
-    if len(counts) > 1 and _scales_atomically(agent, project):
+    if len(counts) > 1 and _scales_atomically(connection, project):
         with _recorded(project, counts):
-            apply_action(agent, Scale(role=project, counts=wanted))
+            apply_action(connection, Scale(role=project, counts=wanted))
         return
     for name, count in counts.items():
         with _recorded(project, {name: count}):
-            apply_action(agent, Scale(role=project, daemon=name, count=wanted[name]))
+            apply_action(connection, Scale(role=project, daemon=name, count=wanted[name]))
 
 
-def _scales_atomically(agent: Client, project: str) -> bool:
-    connection = Connection(agent)
+def _scales_atomically(connection: Connection, project: str) -> bool:
+    connection = connection.reporting_to(to_stderr)
     is_built_in = fetch_schedule(connection).state_of(project) is not None
     return is_built_in and not nodes_without(connection, Feature.ATOMIC_SCALE)
 

@@ -12,16 +12,15 @@ from manor.client.timeouts import FAST_POLL_S
 from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import describe_routes
-from manor.http.client import Client
 from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
 
 
 def describe_served(
-    agent: Client, routes: Sequence[Route], say: Callable[[str], None] = lambda _: None
+    connection: Connection, routes: Sequence[Route], say: Callable[[str], None] = lambda _: None
 ) -> Iterator[str]:
     """Yield the ports and URLs that the nodes serve, and warnings. Ends with DeployFailed if a route is not served."""
-    report = _observe(Connection(agent, say), routes)
+    report = _observe(connection.reporting_to(say), routes)
     yield from (f"warning: {text}" for text in report.warnings)
     if report.too_old:
         yield f"note: {name_nodes(report.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
@@ -30,14 +29,16 @@ def describe_served(
     _require_served(report)
 
 
-def check_served(agent: Client, role: str, warn: Callable[[str], None], daemons: Collection[str] | None = None) -> None:
+def check_served(
+    connection: Connection, role: str, warn: Callable[[str], None], daemons: Collection[str] | None = None
+) -> None:
     """Check the scheduled routes of a role, or of some of its daemons. Warns and raises like `describe_served`."""
 
     def is_wanted(service: str) -> bool:
         owner, _, daemon = service.partition("/")
         return owner == role and (daemons is None or daemon in daemons)
 
-    connection = Connection(agent, warn)
+    connection = connection.reporting_to(warn)
     schedule = fetch_schedule(connection)
     errors = schedule.network.errors  # such as a port that another project has taken since
     for service in filter(is_wanted, errors):

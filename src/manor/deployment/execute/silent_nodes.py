@@ -17,8 +17,8 @@ from manor.client.conditions.reports import (
 )
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView
+from manor.client.wait import to_stderr
 from manor.deployment.release import DeployFailed
-from manor.http.client import Client
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
 
@@ -50,10 +50,10 @@ def require_managed_nodes(
 
 
 def refuse_cut_off_nodes(
-    agent: Client, project: str, services: Collection[str] | None, is_running: Callable[[str], bool]
+    connection: Connection, project: str, services: Collection[str] | None, is_running: Callable[[str], bool]
 ) -> None:
     """Raise DeployFailed if stopped services may go on serving, on a node that only the cluster takes for dead."""
-    connection = Connection(agent)
+    connection = connection.reporting_to(to_stderr)
     if all(node.state != "dead" for node in connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]).values()):
         return
     hosts = list(filter(is_running, dead_nodes_with(connection.view(), project, services)))
@@ -65,11 +65,10 @@ def refuse_cut_off_nodes(
         )
 
 
-def warn_of_silent_nodes(agent: Client | Connection, projects: Collection[str], warn: Callable[[str], None]) -> None:
+def warn_of_silent_nodes(connection: Connection, projects: Collection[str], warn: Callable[[str], None]) -> None:
     """Name the nodes that may still run what a change has stopped or replaced. Raises ClientError."""
     if not projects:
         return
-    connection = agent if isinstance(agent, Connection) else Connection(agent)
     if not any(map(is_silent, connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]).values())):
         return
     view = connection.view()

@@ -15,7 +15,7 @@ from manor.client.conditions.updates import empty_starts_allowed, other_update_o
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
-from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting
+from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting, to_stderr
 from manor.delivery.progress import Display
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Client, Refused
@@ -23,11 +23,11 @@ from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Rever
 from manor.model.responses import Phase, RoleInfo, Update
 
 
-def begin(agent: Client, release: BuiltRelease, display: Display, allow_empty: Sequence[str] = ()) -> None:
+def begin(connection: Connection, release: BuiltRelease, display: Display, allow_empty: Sequence[str] = ()) -> None:
     """Start the update, unless it starts by itself. An update or rollback that is still running is waited for."""
-    connection = Connection(agent, display.say)
+    connection = connection.reporting_to(display.say)
     role = _wait_until_listed(connection, release)
-    start = _UpdateStart(agent, release, display, role.version, allow_empty)
+    start = _UpdateStart(connection, release, display, role.version, allow_empty)
     if not isinstance(start.attempt(role), Done):
         connection.wait(start, within_s=ROLLED_BACK_WITHIN_S, every_s=SLOW_POLL_S, error=DeployFailed)
 
@@ -35,7 +35,7 @@ def begin(agent: Client, release: BuiltRelease, display: Display, allow_empty: S
 class _UpdateStart(msgspec.Struct):
     """Requests an update until the leader accepts it. It may do so during a rollback that serves nothing."""
 
-    agent: Client
+    connection: Connection
     release: BuiltRelease
     display: Display
     source: str | None  # the version that ran at first
@@ -55,14 +55,14 @@ class _UpdateStart(msgspec.Struct):
         change = describe_continuing(name, version)
         if version in (role.update_target, role.version) or role.version is None:
             changes.made(name, change)
-            permit_empty(self.agent, name, version, self.allow_empty)
+            permit_empty(self.connection, name, version, self.allow_empty)
             return Done(None)
         if self._idle_refusal is not None and role.update is None:
             return Failed(self._idle_refusal)
         self._idle_refusal = None
         try:
             with changes.attempt(name, change):
-                start_update(self.agent, name, version, self.display, self.allow_empty)
+                start_update(self.connection, name, version, self.display, self.allow_empty)
         except DeployFailed as refusal:
             self._idle_refusal = str(refusal) if role.update is None else None
             return Waiting("the running rollback to finish", remedy=str(refusal))
@@ -84,34 +84,36 @@ def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInf
     return connection.wait(listed, within_s=math.inf, every_s=FAST_POLL_S, needs_leader=False, wake_on_schedule=True)
 
 
-def start_update(agent: Client, role: str, version: str, display: Display, allow_empty: Sequence[str] = ()) -> None:
-    apply_action(agent, StartUpdate(role=role, version=version, allow_empty=list(allow_empty)))
+def start_update(
+    connection: Connection, role: str, version: str, display: Display, allow_empty: Sequence[str] = ()
+) -> None:
+    apply_action(connection, StartUpdate(role=role, version=version, allow_empty=list(allow_empty)))
     display.node(role, f"starting the update to {version}")
 
 
-def permit_empty(agent: Client, role: str, version: str, services: Sequence[str]) -> None:
+def permit_empty(connection: Connection, role: str, version: str, services: Sequence[str]) -> None:
     """Send `--allow-empty` for a version that has started already, and wait until no node refuses those services."""
     if services:
-        apply_action(agent, AllowEmpty(role=role, version=version, allow_empty=list(services)))
+        apply_action(connection, AllowEmpty(role=role, version=version, allow_empty=list(services)))
         lifted = partial(empty_starts_allowed, role, services)
-        Connection(agent).wait(lifted, within_s=SETTLES_WITHIN_S, error=DeployFailed)
+        connection.reporting_to(to_stderr).wait(lifted, within_s=SETTLES_WITHIN_S, error=DeployFailed)
 
 
-def roll_back(agent: Client, role: str, version: str, update: Update | None, display: Display) -> None:
+def roll_back(connection: Connection, role: str, version: str, update: Update | None, display: Display) -> None:
     """Roll back with an older or custom scheduler, which has no `rollback` action."""
     if update is None:
-        start_update(agent, role, version, display)
+        start_update(connection, role, version, display)
     elif update.phase is not Phase.REVERTING:
-        apply_action(agent, Revert(role=role))
+        apply_action(connection, Revert(role=role))
 
 
-def restart_service(agent: Client, project: str, service: str, say: Callable[[str], None]) -> None:
+def restart_service(connection: Connection, project: str, service: str, say: Callable[[str], None]) -> None:
     """Replace a service's instances, and wait for the end: a role has one update at a time. Raises DeployFailed."""
     name = f"{project}/{service}"
     with changes.attempt(name, f"the restart of {name} continues"):
-        apply_action(agent, Restart(role=project, daemon=service))
+        apply_action(connection, Restart(role=project, daemon=service))
     try:
-        Connection(agent, say).wait(partial(restarted, project, service), within_s=SETTLES_WITHIN_S)
+        connection.reporting_to(say).wait(partial(restarted, project, service), within_s=SETTLES_WITHIN_S)
     except WaitFailed as error:
         if not isinstance(error, DeadlineExceeded):
             changes.pending(name, f"{name} was not restarted")
@@ -119,16 +121,17 @@ def restart_service(agent: Client, project: str, service: str, say: Callable[[st
     changes.made(name, f"{name} is restarted")
 
 
-def apply_action(agent: Client, action: Action) -> None:
+def apply_action(connection: Connection, action: Action) -> None:
     """Send an action. Raises DeployFailed if the scheduler refuses it."""
-    _require_ok(action.role, Connection(agent).submit(action))
+    _require_ok(action.role, connection.reporting_to(to_stderr).submit(action))
 
 
-def change_version(agent: Client, action: VersionChange, accepted: Sequence[str], change: str) -> list[str]:
+def change_version(connection: Connection, action: VersionChange, accepted: Sequence[str], change: str) -> list[str]:
     """Send a change of version. If the leader refuses it for hazards beyond `accepted`, return those."""
+    action = msgspec.structs.replace(action, accepted_hazards=list(accepted))
     try:
         with changes.attempt(action.role, change):
-            result = Connection(agent).submit(msgspec.structs.replace(action, accepted_hazards=list(accepted)))
+            result = connection.reporting_to(to_stderr).submit(action)
             _require_ok(action.role, result)
     except DeployFailed:
         unseen = [hazard for hazard in (result and result.hazards) or () if hazard not in accepted]

@@ -92,7 +92,7 @@ def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
     follow_releases(session, targets)
     for goal in goals:
         if goal.is_rollback:
-            report_rollback(session.connection.agent, goal.project, targets[goal.project], began_at, session.display)
+            report_rollback(session.connection, goal.project, targets[goal.project], began_at, session.display)
         if goal.shipped_since is not None:
             for notice in fetch_shipped_notices(session.connection.agent, goal.project, goal.shipped_since):
                 session.display.say(notice)
@@ -137,7 +137,7 @@ def _check_services(session: Session, goal: Goal) -> None:
 
     services = wait_for_services(session, goal, ServicesSettled(goal.project, goal.counts, goal.ready))
     if stopped := [service.service for service in services if not service.wanted and service.state != "job"]:
-        refuse_cut_off_nodes(session.connection.agent, goal.project, stopped, session.is_running)
+        refuse_cut_off_nodes(session.connection, goal.project, stopped, session.is_running)
     for service in services:
         session.display.say(_describe_count(goal, service))
 
@@ -185,14 +185,14 @@ def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     if not declared and any(goal.had_routes for goal in goals):
         from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 
-        wait_for_withdrawal(session.connection.agent, session.warn)
-    for line in describe_served(session.connection.agent, declared, session.note):
+        wait_for_withdrawal(session.connection, session.warn)
+    for line in describe_served(session.connection, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:
         if goal.routes is not None or (goal.served is not None and not goal.served):
             continue
         try:
-            check_served(session.connection.agent, goal.project, session.warn, goal.served)
+            check_served(session.connection, goal.project, session.warn, goal.served)
         except DeployFailed as error:
             if goal.must_serve:
                 raise

@@ -102,7 +102,7 @@ def plan_dependencies(graph: Graph, services: Mapping[str, ServiceStatus], servi
 def start_stopped(agent: Client, project: str, names: Collection[str], say: Callable[[str], None]) -> None:
     for name in names:
         say(f"starting {name}, which was stopped; it keeps running afterwards")
-    send_counts(agent, project, dict.fromkeys(names))
+    send_counts(Connection(agent), project, dict.fromkeys(names))
 
 
 def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: Callable[[str], None]) -> None:

@@ -72,7 +72,7 @@ def start_rollbacks(
 def set_counts(
     agent: Client, project: str, counts: Mapping[str, int | None], report: Callable[[ServiceStatus], None]
 ) -> None:
-    send_counts(agent, project, counts)
+    send_counts(Connection(agent), project, counts)
     for service in settled_services(agent, Goal(project=project, counts=counts)):
         report(service)
 
