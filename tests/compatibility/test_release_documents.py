@@ -1,5 +1,8 @@
 """Released programs compile, edit and read a release as a document."""
 
+import dataclasses
+from types import SimpleNamespace
+
 import pytest
 
 from manor.compose import compiler, orphans
@@ -7,6 +10,8 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.deployment.assemble import start_times
 from manor.model import versions
+from manor.model.reports import Instance
+from manor.model.rules import starts
 from manor.model.rules.forecast import forecast_role
 from manor.model.rules.pacing import writable_volumes
 from manor.volumes import hazards, mounts
@@ -33,6 +38,27 @@ def test_the_rules_take_the_schedulers_former_structs():
     assert (db.config, db.named_volumes, db.volume_mounts["/d"]) == ("/config/db.yaml", ("a", "b"), {"volume": "a"})
     assert mounts.read_only_volumes(db.volume_mounts) == {"b"}
     assert writable_volumes(forecast_role("shop", version, {}, {}), "db") == ["a"]
+
+
+@pytest.mark.parametrize("reader", ["read_versions", "read_releases"])
+def test_a_role_gives_the_former_structs_back(reader):
+    files = {"v0": release(db="a:/d") | {"role": {}}}
+    role = forecast_role("shop", getattr(versions, reader)(files).usable["v0"], {}, {})
+    assert role.versions == versions.read_versions(files)
+    assert role.released_daemon("db", role.state.slot).named_volumes == ("a",)
+    role.versions.usable["v0"].daemons["db"] = versions.Process(image="other")
+    assert role.daemon_record("db", role.state.slot).image == "other"
+    assert dataclasses.replace(role, versions=versions.Versions()).versions.usable == {}
+
+
+def test_a_roles_instances_are_documents(monkeypatch):
+    version = versions.read_versions({"v0": release(db="a:/d") | {"role": {}}}).usable["v0"]
+    role = forecast_role("shop", version, {}, {})
+    monkeypatch.setattr(type(role), "placed", lambda *_: {"node1": 1})
+    (name,) = role.instance_names("db", "a", "node1", 1)
+    role.nodes["node1"] = SimpleNamespace(state="alive", instances={f"shop/{name}": Instance(state="ready", since=3)})
+    found = starts.reported_instances(this=role, daemon="db", slot="a")
+    assert [(host, instance["since"]) for host, instance in found] == [("node1", 3)]
 
 
 def test_mounts_are_read_from_documents():

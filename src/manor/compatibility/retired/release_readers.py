@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import msgspec
 from msgspec.structs import replace
 
+from manor.compatibility.retired.shared_dict import SharedDict
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import Needs, ReleaseSpec, UpdateWatch
 from manor.model.versions import Versions, read_releases
@@ -15,6 +16,7 @@ from manor.volumes.mounts import ServiceMounts
 
 if TYPE_CHECKING:
     from manor.deployment.release import BuiltRelease
+    from manor.model.rules.role import RoleRound
 
 
 class Process(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,9 +57,17 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         return ReleaseSpec.read({"pause_max_wait": self.pause_max_wait, "origin": self.origin}).max_wait_s
 
 
+def _as_version(spec: ReleaseSpec) -> Version:
+    return msgspec.convert(spec.document, Version)
+
+
+def _as_spec(version: Version) -> ReleaseSpec:
+    return ReleaseSpec.read(msgspec.to_builtins(version))
+
+
 def read_versions(metadata: object) -> Versions:
     found = read_releases(metadata)
-    return replace(found, usable={name: msgspec.convert(spec.document, Version) for name, spec in found.usable.items()})
+    return replace(found, usable={name: _as_version(spec) for name, spec in found.usable.items()})
 
 
 def version_problem(value: Any) -> str | None:
@@ -65,7 +75,7 @@ def version_problem(value: Any) -> str | None:
 
 
 def contents(self: BuiltRelease) -> Version:
-    return msgspec.convert(self.require_runnable().document, Version)
+    return _as_version(self.require_runnable())
 
 
 def read_mounts(release: Mapping[str, Any]) -> dict[str, ServiceMounts]:
@@ -85,7 +95,30 @@ def as_service_mounts(release: Mapping[str, Any]) -> Mapping[str, ServiceMounts]
     return release if is_current else ReleaseSpec.read(release).service_mounts
 
 
-def as_current_versions(versions: Any) -> Any:
-    old = {name: release for name, release in getattr(versions, "usable", {}).items() if isinstance(release, Version)}
-    converted = {name: ReleaseSpec.read(msgspec.to_builtins(release)) for name, release in old.items()}
-    return replace(versions, usable=versions.usable | converted) if old else versions
+def as_current_versions(given: Any) -> Any:
+    is_released = any(isinstance(release, Version) for release in getattr(given, "usable", {}).values())
+    return _shared(given) if is_released else given
+
+
+def _shared(released: Any) -> Any:
+    return replace(released, usable=SharedDict(released.usable, _as_spec, _as_version))
+
+
+def _get_versions(role: Any) -> Any:
+    current = role.releases
+    if not isinstance(current.usable, SharedDict):
+        _set_versions(role, replace(current, usable={}))
+        role.releases.usable.update(current.usable)
+    return replace(role.releases, usable=role.releases.usable.released)
+
+
+def _set_versions(role: RoleRound, released: Versions) -> None:
+    role.releases = _shared(released)
+
+
+versions = property(_get_versions, _set_versions)
+
+
+def released_daemon(self: RoleRound, daemon: str, slot: str) -> Process | None:
+    release = _get_versions(self).usable.get(self.state.slots[slot].version) if self.from_release else None
+    return None if release is None else release.daemons.get(daemon)

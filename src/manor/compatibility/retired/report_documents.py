@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,6 +16,8 @@ from manor.model.reports import CommandContainer, InputReport, Instance, Job, No
 from manor.model.role_state import ClusterState, Mode, Parent, RoleState
 from manor.model.round_input import InputNode, RoundInput, salvage
 from manor.model.rules.nodes import Node, resolve_nodes
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import instance_reports
 from manor.volumes.operation import Progress
 from manor.volumes.pin import ContinuousBackup, OffSiteBackup
 
@@ -154,6 +156,11 @@ def _set_reports(reports: Any, documents: dict[str, Any]) -> None:
 
 
 by_id = property(_get_reports, _set_reports)
+
+
+def reported_instances(this: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    for host, report in instance_reports(this, daemon, slot):
+        yield host, msgspec.to_builtins(report)
 
 
 def machine_labels(machine: Mapping[str, Any]) -> dict[str, str]:

@@ -25,6 +25,7 @@ CHANGES = Changes(
         "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
         "model.rules.starts:describe_patience": "describe_initialization",
         "model.rules.starts:describe_probation": "describe_stabilization",
+        "model.rules.starts:reported_instances": "compatibility.retired.report_documents:reported_instances",
         "model.schedule:Shelf": "ScheduleCache",
         "model.schedule:count_of": "compatibility.retired.schedule_readers:count_of",
         "model.schedule:descent": "ancestors_of",
@@ -58,6 +59,7 @@ CHANGES = Changes(
     },
     keywords={
         "model.rules": {"this": "role"},
+        "model.rules.role:RoleRound": {"versions": "releases"},
     },
     forms={
         "model.health.port_warnings:port_warnings": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
@@ -80,7 +82,7 @@ CHANGES = Changes(
             "sandboxes": "compatibility.retired.report_documents:sandboxes",
             "volume_operations": "compatibility.retired.report_documents:volume_operations",
         },
-        "model.rules.role:RoleRound": {"versions": "compatibility.retired.release_readers:as_current_versions"},
+        "model.rules.role:RoleRound": {"releases": "compatibility.retired.release_readers:as_current_versions"},
         "model.rules.role:RoleRound.is_stabilizing": {"instance": "compatibility.retired.report_documents:instance"},
         "model.views.compose:image_sources": {"release": "model.release:ReleaseSpec.read"},
         "model.views.compose:is_compose_project": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
@@ -111,6 +113,8 @@ CHANGES = Changes(
         "model.allowances:Allowances.of": "compatibility.retired.sandboxes:allowances_of",
         "model.health.snapshot:HealthSnapshot.state_time": "compatibility.retired.schedule_readers:state_time",
         "model.reports:Reports.by_id": "compatibility.retired.report_documents:by_id",
+        "model.rules.role:RoleRound.released_daemon": "compatibility.retired.release_readers:released_daemon",
+        "model.rules.role:RoleRound.versions": "compatibility.retired.release_readers:versions",
     },
     attributes={
         "model.rules.role:RoleRound": {

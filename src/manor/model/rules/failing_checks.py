@@ -14,7 +14,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import reported_instances, slowest_start_ms
+from manor.model.rules.starts import instance_reports, slowest_start_ms
 
 
 def note_failing_checks(role: RoleRound, update: Update) -> None:
@@ -42,7 +42,7 @@ def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iter
     expected = expected_ports(role, daemon)
     if expected is None or role.state.slots[update.target].daemons[daemon].volumes:
         return
-    for host, instance in reported_instances(role, daemon, update.target):
+    for host, instance in instance_reports(role, daemon, update.target):
         ports = instance.open_ports or ListeningPorts()
         if instance.state == "starting" and expected.listens_as_before(ports) and not instance.writes_to_host:
             yield host, instance

@@ -19,7 +19,7 @@ def role_without_nodes(
     return RoleRound(
         name=name,
         role=declaration,
-        versions=Versions(usable=dict(releases)),
+        releases=Versions(usable=dict(releases)),
         state=state,
         nodes={},
         now=0,

@@ -211,7 +211,7 @@ def _may_have_anonymous_volumes(role: RoleRound, daemon: str) -> bool:
     """
     for slot in role.state.place.get(daemon, {}):
         content = role.state.slots.get(slot)
-        release = None if content is None else role.versions.usable.get(content.version)
+        release = None if content is None else role.releases.usable.get(content.version)
         if content is None or release is None or release.project is None or release.container_format == 1:
             return True
         before = role.role_of(content).daemons.get(daemon)

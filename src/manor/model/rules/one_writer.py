@@ -12,7 +12,7 @@ from typing import Final
 from manor.model.rules.nodes import READY
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 
 _DAEMON_INSTANCE: Final = re.compile(r"(?P<sandbox>[^/]+)/(?P<daemon>.+)-[ab](-[0-9]+)?\.[0-9]+")
 
@@ -31,7 +31,7 @@ def note_databases(role: RoleRound) -> None:
     databases = {daemon: volume for daemon, volume in state.databases.items() if daemon in role.declaration.daemons}
     for daemon in role.declaration.daemons:
         slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
-        instances = [instance for slot in slots for _, instance in reported_instances(role, daemon, slot)]
+        instances = [instance for slot in slots for _, instance in instance_reports(role, daemon, slot)]
         volume = next((instance.database for instance in instances if instance.database), None)
         if volume is not None:
             databases[daemon] = volume

@@ -40,7 +40,7 @@ def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
     volumes = set() if setup is None else set(binding_volumes(role, setup))
     if not volumes:
         return volumes
-    release = role.versions.usable.get(contents.version)
+    release = role.releases.usable.get(contents.version)
     process = None if release is None else release.daemons.get(name) or release.commands.get(name)
     return volumes if process is None else volumes - process.read_only_volumes
 
@@ -89,7 +89,7 @@ def starts_ahead(role: RoleRound, daemon: str) -> int:
         return 0
     if daemon in role.hosts or update_order(role, daemon) is not Order.START_FIRST:
         return 0
-    process = role.released_daemon(daemon, update.target)
+    process = role.daemon_record(daemon, update.target)
     if process is None or not process.start_ahead or role.declaration.update.max_surge is not None:
         return 0
     return len(role.placed(daemon, update.source))

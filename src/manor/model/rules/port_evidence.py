@@ -16,7 +16,7 @@ from manor.model.role_state import Predecessor, Update
 from manor.model.rules.nodes import READY
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import may_convert_data, reported_instances
+from manor.model.rules.starts import instance_reports, may_convert_data
 
 _EVIDENT_AFTER_MS: Final = 5_000  # beyond the time that the predecessor took to start: ports open one by one
 _ASSUMED_START_MS: Final = 25_000  # without a predecessor
@@ -59,7 +59,7 @@ def expected_ports(role: RoleRound, daemon: str) -> ExpectedPorts | None:
     slot = role.candidate_slot
     if slot is None or role.is_unchanged(daemon) or daemon not in role.state.slots[slot].daemons:
         return None
-    process = role.released_daemon(daemon, slot)
+    process = role.daemon_record(daemon, slot)
     if process is None or process.named_ports is None:
         return None
     named = _tcp_ports(process.named_ports)
@@ -98,7 +98,7 @@ def _note_predecessors(role: RoleRound, update: Update) -> None:
     for daemon in role.changed_daemons(update.source):
         if daemon in update.predecessors:
             continue
-        reported = (instance for _, instance in reported_instances(role, daemon, update.source))
+        reported = (instance for _, instance in instance_reports(role, daemon, update.source))
         serving = [instance for instance in reported if instance.state == READY and _ports_of(instance).reachable]
         if serving:
             common = set.intersection(*(set(_ports_of(instance).reachable) for instance in serving))
@@ -131,7 +131,7 @@ def _find_fault(role: RoleRound, daemon: str) -> _Fault | None:
         return None
     if daemon in role.state.databases and (update is None or may_convert_data(role, update, daemon)):
         return None
-    for _, instance in reported_instances(role, daemon, role.candidate_slot):
+    for _, instance in instance_reports(role, daemon, role.candidate_slot):
         ports = _ports_of(instance)
         if instance.state == "starting" and expected.listens_elsewhere(ports):
             is_at_localhost = any(port in ports.loopback for port in expected.missing(ports))

@@ -39,7 +39,7 @@ class RoleRound:
 
     name: str
     role: Role
-    versions: Versions
+    releases: Versions
     state: RoleState
     nodes: Mapping[str, Node]
     now: int
@@ -123,9 +123,9 @@ class RoleRound:
     def new_slot(self, version: str) -> Slot:
         """Return what instances of a version would be started with now; as before, if its release file is gone."""
         known = next((slot for slot in self.state.slots.values() if slot.version == version), None)
-        if version not in self.versions.usable and known is not None:
+        if version not in self.releases.usable and known is not None:
             return known
-        release = self.versions.usable[version]
+        release = self.releases.usable[version]
         role = declared_role(release.role, release.daemons, release.commands) if self.from_release else self.role
         daemons = {
             key: daemon_setup(release.daemons[key], one) for key, one in role.daemons.items() if key in release.daemons
@@ -149,7 +149,7 @@ class RoleRound:
         if not self.from_release:
             return self.role
         declaration = slot.declaration
-        release = self.versions.usable.get(slot.version)
+        release = self.releases.usable.get(slot.version)
         if release is not None and release.role != declaration and for_older_clients(release.role) == declaration:
             declaration = release.role
         return declared_role(declaration, slot.daemons, slot.commands)
@@ -184,17 +184,17 @@ class RoleRound:
         return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
 
     def container_format(self, slot: str) -> int:
-        release = self.versions.usable.get(self.state.slots[slot].version)
+        release = self.releases.usable.get(self.state.slots[slot].version)
         return 1 if release is None else release.container_format
 
     def is_setup_release(self, version: str) -> bool:
         """Return whether `manor run` made it, before the first deployment."""
-        release = self.versions.usable.get(version)
+        release = self.releases.usable.get(version)
         return release is not None and release.setup_services is not None
 
     def can_run(self, node: Node, image: str) -> bool:
         """Return whether the image is for the node's architecture."""
-        return node.can_run(self.versions.architectures.get(image))
+        return node.can_run(self.releases.architectures.get(image))
 
     def can_run_daemon(self, node: Node, daemon: str) -> bool:
         """Return whether that is so for the daemon's image in every slot."""
@@ -273,7 +273,7 @@ class RoleRound:
         crashed_after_ms = instance.crashed_after_ms
         if not crashed_after_ms or instance.state != READY or slot != self.candidate_slot:
             return False
-        process = self.released_daemon(daemon, slot)
+        process = self.daemon_record(daemon, slot)
         if process is None or process.named_ports is None:
             return False
         restarts = min(instance.restarts, _WINDOW_RESTARTS_MAX)
@@ -283,12 +283,12 @@ class RoleRound:
         return not self._is_old(instance.since, window_ms)
 
     def _needs_min_age_once(self, daemon: str, slot: str) -> bool:
-        process = self.released_daemon(daemon, slot)
+        process = self.daemon_record(daemon, slot)
         return process is not None and process.min_age_once
 
-    def released_daemon(self, daemon: str, slot: str) -> ServiceRecord | None:
+    def daemon_record(self, daemon: str, slot: str) -> ServiceRecord | None:
         """Return the daemon's entry in the slot's release, if releases declare the role."""
-        release = self.versions.usable.get(self.state.slots[slot].version) if self.from_release else None
+        release = self.releases.usable.get(self.state.slots[slot].version) if self.from_release else None
         return None if release is None else release.daemons.get(daemon)
 
     def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:

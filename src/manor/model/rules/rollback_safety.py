@@ -127,7 +127,7 @@ def _all_written_volumes(role: RoleRound, slot: str) -> set[str]:
 
 
 def _processes(role: RoleRound, slot: str) -> Mapping[str, ServiceRecord]:
-    release = role.versions.usable.get(role.state.slots[slot].version)
+    release = role.releases.usable.get(role.state.slots[slot].version)
     return {} if release is None else {**release.commands, **release.daemons}
 
 

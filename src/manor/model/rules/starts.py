@@ -33,7 +33,7 @@ def final_failure(role: RoleRound, slot: str) -> str | None:
     for daemon in role.changed_daemons(slot):
         if fault := role.failed_daemons.get(daemon) or role.wrong_ports.get(daemon):
             return f"{daemon} {fault}"
-        for host, instance in reported_instances(role, daemon, slot):
+        for host, instance in instance_reports(role, daemon, slot):
             error = instance.error
             if instance.cannot_start:
                 return f"{daemon} cannot start on {host}: {error}"
@@ -49,7 +49,7 @@ def final_failure(role: RoleRound, slot: str) -> str | None:
 def any_cannot_start(role: RoleRound, slot: str) -> bool:
     """Return whether a node cannot run the program of one of a slot's new instances."""
     daemons = role.changed_daemons(slot)
-    return any(instance.cannot_start for name in daemons for _, instance in reported_instances(role, name, slot))
+    return any(instance.cannot_start for name in daemons for _, instance in instance_reports(role, name, slot))
 
 
 def initializing_daemon(role: RoleRound) -> str | None:
@@ -92,7 +92,7 @@ def describe_stabilization(role: RoleRound) -> str | None:
     if slot is None:
         return None
     for daemon in role.changed_daemons(slot):
-        if any(role.is_stabilizing(daemon, slot, instance) for _, instance in reported_instances(role, daemon, slot)):
+        if any(role.is_stabilizing(daemon, slot, instance) for _, instance in instance_reports(role, daemon, slot)):
             return f"{daemon} to stay up after a crash"
     return None
 
@@ -114,10 +114,10 @@ def has_waited_for_start(role: RoleRound, daemon: str, dependency: str) -> bool:
     """Return whether a daemon may start before its dependency is ready, like the proxy in front of a setup page."""
     update = role.state.update
     slot = role.state.slot if update is None else update.growing
-    process = role.released_daemon(daemon, slot)
+    process = role.daemon_record(daemon, slot)
     if process is None or dependency not in process.after_started or dependency not in role.state.slots[slot].daemons:
         return False
-    for _, instance in reported_instances(role, dependency, slot):
+    for _, instance in instance_reports(role, dependency, slot):
         if instance.state == "starting":
             due_at = instance.since + STARTED_AFTER_MS
             if role.now >= due_at:
@@ -137,7 +137,7 @@ def _initializing(role: RoleRound) -> Iterator[tuple[str, int]]:
         if not may_convert_data(role, update, daemon) and not _is_restarting(role, update, daemon):
             continue
         restarts_max = RESTARTS_MAX + update.excused_starts.get(daemon, 0)
-        for _, instance in reported_instances(role, daemon, update.target):
+        for _, instance in instance_reports(role, daemon, update.target):
             is_hopeless = instance.check_cannot_run or instance.restarts > restarts_max
             if instance.state == "starting" and not is_hopeless and not instance.cannot_start:
                 yield daemon, instance.since
@@ -171,11 +171,11 @@ def may_convert_data(role: RoleRound, update: Update, daemon: str) -> bool:
 
 
 def _released(role: RoleRound, slot: Slot, daemon: str) -> ServiceRecord | None:
-    release = role.versions.usable.get(slot.version)
+    release = role.releases.usable.get(slot.version)
     return None if release is None else release.daemons.get(daemon)
 
 
-def reported_instances(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Instance]]:
+def instance_reports(role: RoleRound, daemon: str, slot: str) -> Iterator[tuple[str, Instance]]:
     """Yield the reported instances of a daemon, with their nodes.
 
     An earlier release may have had the same entry names.

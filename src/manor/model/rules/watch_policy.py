@@ -13,7 +13,7 @@ from manor.model.rules.shipped_volumes import binding_volumes
 
 def watch_settings(role: RoleRound, version: str) -> UpdateWatch | None:
     """Return None if the release is not watched."""
-    release = role.versions.usable.get(version)
+    release = role.releases.usable.get(version)
     if release is None or role.sandbox is None:
         return None
     if release.update_watch is None:

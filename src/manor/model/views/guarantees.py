@@ -193,7 +193,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         is_batched = pacing.update_order(role, service) is pacing.Order.STOP_FIRST
         if is_batched and pacing.batch_size(role, service, count) < count:
             return _Outcome(Effect.IN_TURN, reason, remedy)
-        max_wait_s = role.versions.usable[role.state.version].max_wait_s
+        max_wait_s = role.releases.usable[role.state.version].max_wait_s
         if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
             return _Outcome(Effect.PAUSE, f"{reason}\nnew connections fail", remedy)
         detail = f"{reason}\nnew connections wait up to {max_wait_s} s\n{self._describe_failed_start(service)}"
@@ -204,7 +204,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         role = self.role
         if role.declaration.update.on_failure == "pause":
             return "a failed update needs `manor rollback`"
-        process = role.released_daemon(service, role.state.slot)
+        process = role.daemon_record(service, role.state.slot)
         may_convert_data = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
         on_crash = "a new instance that crashes is rolled back while they wait"
         if not may_convert_data:

@@ -250,7 +250,7 @@ class Allocator:
             outgoing=role.state.update.shrinking if role.from_release and role.state.update is not None else None,
             in_place=pacing.stops_first(role, key),
             container_formats={slot: role.container_format(slot) for slot in wanted},
-            architectures=role.versions.architectures,
+            architectures=role.releases.architectures,
             completed=completion.completed_slots(role, key),
             preferred=preferred,
             reserved=[(resident.host, resident.needs) for resident in expected if resident.daemon != key],

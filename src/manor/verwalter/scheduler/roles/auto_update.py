@@ -21,8 +21,8 @@ def follow_policy(role: RoleRound) -> None:
     if pin is not None and state.pin not in (None, pin):  # pinning a version anew asks for it, rolled back or not
         state.failed.pop(pin, None)
     state.pin = pin
-    goal = None if slots.is_manual(role) else pin or next(iter(role.versions.newest_first), None)
-    if goal is not None and goal in role.versions.usable and goal != state.version and goal not in state.failed:
+    goal = None if slots.is_manual(role) else pin or next(iter(role.releases.newest_first), None)
+    if goal is not None and goal in role.releases.usable and goal != state.version and goal not in state.failed:
         _begin_when_idle(role, goal, "automatic", auto=True)
     elif state.update is None:
         _follow_declaration(role)
@@ -64,7 +64,7 @@ def will_join(role: RoleRound, partner: RoleRound) -> bool:
     update, version = partner.state.update, partner.incoming_version
     if update is None or version is None or update.rollback or isinstance(role.declaration.version, Pin):
         return False
-    if version not in role.versions.usable or version == role.state.version or role.incoming_version is not None:
+    if version not in role.releases.usable or version == role.state.version or role.incoming_version is not None:
         return False
     failure = role.state.failed.get(version)
     return update.phase is not Phase.SWITCHED and (failure is None or failure.ts < update.started_ts)

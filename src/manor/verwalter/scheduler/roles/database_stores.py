@@ -14,7 +14,7 @@ import msgspec
 from manor.model.responses import Phase
 from manor.model.role_state import EmptyPermission
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 from manor.volumes.stores import Store, Succession
 
@@ -36,7 +36,7 @@ def note_stores(role: RoleRound) -> None:
             if sum(role.placed(daemon, slot).values()) > 1:
                 stores.pop(daemon, None)
                 break
-            for host, instance in reported_instances(role, daemon, slot):
+            for host, instance in instance_reports(role, daemon, slot):
                 if instance.stores:
                     stores[daemon] = {host: list(instance.stores)}
     state.stores = stores
@@ -47,12 +47,12 @@ def _is_ready(role: RoleRound, daemon: str) -> bool:
     slot = role.state.slot
     if daemon not in role.state.slots[slot].daemons:
         return False
-    return any(instance.state == "ready" for _, instance in reported_instances(role, daemon, slot))
+    return any(instance.state == "ready" for _, instance in instance_reports(role, daemon, slot))
 
 
 def _lacks_data(role: RoleRound, daemon: str) -> bool:
     """Return whether a daemon was refused, and has not been ready since. No rollback follows `down` or `stop`."""
-    if any(instance.starts_empty for _, instance in reported_instances(role, daemon, role.state.slot)):
+    if any(instance.starts_empty for _, instance in instance_reports(role, daemon, role.state.slot)):
         return True
     return daemon in role.state.without_data and not _is_ready(role, daemon)
 
@@ -145,7 +145,7 @@ def find_empty_start(role: RoleRound) -> EmptyStart | None:
         return None
     permitted = role.state.empty_permission.daemons if role.state.empty_permission else ()
     for daemon in role.changed_daemons(update.target):
-        for host, instance in reported_instances(role, daemon, update.target):
+        for host, instance in instance_reports(role, daemon, update.target):
             if instance.starts_empty and daemon not in permitted:
                 return EmptyStart(daemon, f"{daemon} started without its data on {host}: {instance.error}")
     return None

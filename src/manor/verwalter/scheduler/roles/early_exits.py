@@ -23,7 +23,7 @@ from manor.model.rules.nodes import COMPLETED
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import RESTARTS_MAX, may_convert_data, reported_instances
+from manor.model.rules.starts import RESTARTS_MAX, instance_reports, may_convert_data
 
 _REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance that has become ready
 _STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
@@ -59,7 +59,7 @@ def note_exits(role: RoleRound) -> None:
 
 def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
     """Return whether the daemon is paused, and a rollback would start something else."""
-    process = role.released_daemon(daemon, update.target)
+    process = role.daemon_record(daemon, update.target)
     if process is None or process.named_ports is None:
         return False
     before = role.state.slots[update.source].daemons.get(daemon)
@@ -78,7 +78,7 @@ def _ignorable_starts(role: RoleRound, update: Update, daemon: str) -> int:
     needed = set(role.declaration.with_dependencies([daemon]))
     if daemon not in role.state.databases:
         needed.update(role.state.databases)
-    starts = sum(_count_starts(instance) for _, instance in reported_instances(role, daemon, update.target))
+    starts = sum(_count_starts(instance) for _, instance in instance_reports(role, daemon, update.target))
     if down & needed:
         return starts
     servers = down & update.predecessors.keys()
@@ -97,7 +97,7 @@ def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[Inst
     must_listen = expected is not None and bool(expected.required)
     return [
         instance
-        for _, instance in reported_instances(role, daemon, update.target)
+        for _, instance in instance_reports(role, daemon, update.target)
         if instance.crashed_after_ms or (must_listen and _has_exited_with_0(instance))
     ]
 
@@ -122,6 +122,6 @@ def _tolerated_exits(role: RoleRound, update: Update, daemon: str, failed: Seque
         return RESTARTS_MAX
     if not may_convert_data(role, update, daemon):
         return 0
-    max_wait_ms = role.versions.usable[role.state.slots[update.target].version].max_wait_s * 1000
+    max_wait_ms = role.releases.usable[role.state.slots[update.target].version].max_wait_s * 1000
     has_worked_long = any((instance.crashed_after_ms or 0) > max_wait_ms for instance in failed)
     return RESTARTS_MAX if has_worked_long or daemon in role.state.databases else 0

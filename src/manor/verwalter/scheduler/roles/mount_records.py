@@ -12,7 +12,7 @@ from manor.volumes.pin import VolumePin
 
 
 def record_mounts(role: RoleRound, pins: dict[str, VolumePin]) -> None:
-    release = role.versions.usable.get(role.state.version or "")
+    release = role.releases.usable.get(role.state.version or "")
     if release is None:
         return
     for record in release.mounts:

@@ -316,7 +316,7 @@ def _remove(role: RoleRound, _action: actions.Remove) -> str:
     state = role.state
     for volume in state.backups:
         backups.unlock(role, f"{role.sandbox}/{volume}")
-    versions = list(dict.fromkeys([*role.versions.newest_first, *(slot.version for slot in state.slots.values())]))
+    versions = list(dict.fromkeys([*role.releases.newest_first, *(slot.version for slot in state.slots.values())]))
     role.state = RoleState(
         version=state.version, version_ts=role.now, slots={}, hosts=state.hosts, stores=state.stores, removed=versions
     )
@@ -354,13 +354,13 @@ def _claim_run(role: RoleRound, action: actions.ClaimRun) -> str:
 
 
 def _usable(role: RoleRound, version: str | None) -> str:
-    if version in role.versions.usable:
+    if version in role.releases.usable:
         if role.is_setup_release(version) and not role.is_setup_release(role.state.version):
             raise ActionRefused(f"{version} was made for `manor run`, and would stop the services that are deployed")
         return version
-    if version in role.versions.bad:
-        raise ActionRefused(f"version {version} cannot be used: {role.versions.bad[version]}")
-    raise ActionRefused(f"unknown version `{version}`; known are {', '.join(role.versions.newest_first) or 'none'}")
+    if version in role.releases.bad:
+        raise ActionRefused(f"version {version} cannot be used: {role.releases.bad[version]}")
+    raise ActionRefused(f"unknown version `{version}`; known are {', '.join(role.releases.newest_first) or 'none'}")
 
 
 HANDLERS: dict[type[actions.Action], Callable[[RoleRound, Any], str]] = {

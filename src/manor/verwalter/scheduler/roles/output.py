@@ -95,7 +95,7 @@ class _Details(RolePart, frozen=True, kw_only=True):
 
 def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, Any], *, explain: bool = True) -> Part:
     """Return the role's output for this round. `newest` is the previous schedule."""
-    declaration, versions, state = role.declaration, role.versions, role.state
+    declaration, versions, state = role.declaration, role.releases, role.state
     named = {*history(role)[-max(1, declaration.keep_versions - 1) :], *(slot.version for slot in state.slots.values())}
     if state.watch is not None and state.watch.verdict.outcome in ("watching", "worse"):
         named |= {fallback.version for fallback in (state.watch.fallback, state.watch.earlier) if fallback is not None}
@@ -174,7 +174,7 @@ def metric_queries(role: RoleRound) -> dict[str, str]:
 
 def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
     declaration, state = role.declaration, role.state
-    current = role.versions.usable.get(state.version) or state.slots[state.slot]
+    current = role.releases.usable.get(state.version) or state.slots[state.slot]
     schedules = {name: command.schedule for name, command in declaration.commands.items()}
     for volume, backup in declaration.backups.items():
         schedules |= dict.fromkeys(backups.job_names(volume) if backup.schedule else (), backup.schedule)
@@ -182,7 +182,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
     up_timeout_s = declaration.update.up_timeout
     return _Details(
         up_timeout_s=up_timeout_s if up_timeout_s > Update().up_timeout else None,
-        bad_versions=dict(role.versions.bad),
+        bad_versions=dict(role.releases.bad),
         failed_versions={version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
         unplaced_reasons={key: _why_unplaced(result) for key, result in placed.items() if result.unplaced},
         per_node=sorted(role.hosts),
@@ -299,7 +299,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     """Return the settings of a pause for each daemon that is meant to run; see `scheduler/pauses.py`."""
     state = role.state
     slot = state.slot if state.update is None else state.update.growing
-    release = role.versions.usable.get(state.slots[slot].version)
+    release = role.releases.usable.get(state.slots[slot].version)
     if release is None or not release.max_wait_s:
         return {}
     daemons = role.declaration.daemons

@@ -135,7 +135,7 @@ def _is_usable(node: Node | None) -> bool:
 
 def _is_movable(role: RoleRound, daemon: str) -> bool:
     """Return whether a daemon may be rebalanced. `find_move` leaves the services with volumes alone."""
-    release = role.versions.usable.get(role.state.version)
+    release = role.releases.usable.get(role.state.version)
     process = None if release is None else release.daemons.get(daemon)
     if process is None or not process.rebalance or role.state.update is not None or daemon not in role.wanted:
         return False

@@ -27,7 +27,7 @@ def rollback_target(role: RoleRound) -> str | None:
         return state.slots[update.growing].version
     broken = {version for version, failure in state.failed.items() if not (failure.manual or failure.dead_nodes)}
     return next(
-        (one for one in reversed(slots.history(role)) if one in role.versions.usable and one not in broken), None
+        (one for one in reversed(slots.history(role)) if one in role.releases.usable and one not in broken), None
     )
 
 
@@ -46,7 +46,7 @@ def roll_back(role: RoleRound) -> None:
 
 
 def can_return_to(role: RoleRound, version: str) -> bool:
-    return version in slots.history(role) and version in role.versions.usable
+    return version in slots.history(role) and version in role.releases.usable
 
 
 def roll_back_to(role: RoleRound, version: str, failure: Failure | None = None) -> None:

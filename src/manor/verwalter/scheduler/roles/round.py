@@ -258,7 +258,7 @@ class _Round:
         pin = declaration.version.pin if isinstance(declaration.version, Pin) else None
         first = pin or next(iter(newest), "")
         role = RoleRound(
-            name=name, role=declaration, versions=versions, nodes=self.nodes, now=self.now, wake=self.wake,
+            name=name, role=declaration, releases=versions, nodes=self.nodes, now=self.now, wake=self.wake,
             state=state or RoleState(version=first, version_ts=self.now, slots={}, preparing_ts=0, unproven=True),
             values=self.input.metrics, troubles=self.input.metrics_errors, changes=self.changes,
             from_release=from_release, pins=self.cluster.volumes, members=self.members, up_to_date=self.up_to_date,
@@ -530,8 +530,8 @@ class _Round:
             part["declared_by"] = "release"
         if declaration.with_:
             part["with"] = list(declaration.with_)
-        if role.versions.bad:
-            part["bad_versions"] = dict(role.versions.bad)
+        if role.releases.bad:
+            part["bad_versions"] = dict(role.releases.bad)
         return Part(part, {}, None)
 
     def finish(self) -> Result:

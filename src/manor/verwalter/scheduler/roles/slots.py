@@ -20,7 +20,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Failure, Slot, Update
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound, other_slot
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 from manor.model.versions import version_key
 
 # How many versions can be rolled back, one after another.
@@ -181,7 +181,7 @@ def forget(role: RoleRound, version: str) -> None:
 
 def reject(role: RoleRound, version: str, failure: Failure) -> None:
     """Keep automatic updates away from a version until an operator starts it again."""
-    known = {name: earlier for name, earlier in role.state.failed.items() if name in role.versions.usable}
+    known = {name: earlier for name, earlier in role.state.failed.items() if name in role.releases.usable}
     if is_manual(role):
         # Old failures can go: nothing starts those versions again, and the release log keeps the reasons.
         needed = {*sorted(known, key=lambda name: known[name].ts)[-_FAILURES_KEPT:], *history(role)}
@@ -236,7 +236,7 @@ def _has_failed_since(role: RoleRound, since: int) -> bool:
     """Return whether an instance of the current version has exited since then, or is stabilizing after a crash."""
     slot = role.state.slot
     for daemon in role.state.slots[slot].daemons:
-        for _, instance in reported_instances(role, daemon, slot):
+        for _, instance in instance_reports(role, daemon, slot):
             has_exited = bool(instance.restarts) or instance.exit_status is not None
             has_stayed_up = instance.state == READY and instance.since <= since
             if has_exited and not has_stayed_up and instance.state != COMPLETED:

@@ -20,8 +20,8 @@ from manor.model.rules.rollback_safety import Safety
 from manor.model.rules.starts import (
     final_failure,
     initializing_daemon,
+    instance_reports,
     overdue_daemon,
-    reported_instances,
     slowest_start_ms,
 )
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
@@ -144,7 +144,7 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
         limit_ms = _start_limit_ms(role, update, daemon)
         max_wait_ms = _max_wait_ms(role, update)
         notice_ms = min(limit_ms, max_wait_ms - _NOTICE_MS) if _is_awaited(role, update, daemon) else limit_ms
-        for host, instance in reported_instances(role, daemon, update.target):
+        for host, instance in instance_reports(role, daemon, update.target):
             if instance.state != "starting":
                 continue
             role.wake(instance.since + notice_ms)
@@ -178,6 +178,6 @@ def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
 
 def _max_wait_ms(role: RoleRound, update: Update) -> int:
     """Return how long requests wait. A shorter setting than the default does not shorten a start."""
-    release = role.versions.usable.get(role.state.slots[update.target].version)
+    release = role.releases.usable.get(role.state.slots[update.target].version)
     max_wait_s = max(MAX_WAIT_S, 0 if release is None else release.max_wait_s)
     return 1000 * min(max_wait_s, MAX_WAIT_S_MAX - _DECISION_TAKES_S)

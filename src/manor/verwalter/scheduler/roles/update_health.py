@@ -17,7 +17,7 @@ from manor.config.units import parse_duration
 from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound, other_slot
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
@@ -113,7 +113,7 @@ def _has_crash_loop(role: RoleRound) -> bool:
     return any(
         instance.crash_loop and instance.restarts > FAILURES_MAX and instance.since >= update.started_ts
         for daemon in _without_ignored_starts(role, role.changed_daemons(update.target))
-        for _, instance in reported_instances(role, daemon, update.target)
+        for _, instance in instance_reports(role, daemon, update.target)
     )
 
 

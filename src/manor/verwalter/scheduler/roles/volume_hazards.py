@@ -72,7 +72,7 @@ def hazards_of_action(role: RoleRound, action: Action, rollback_target: str | No
     if version is None:
         return []
     return [
-        hazard for member in roles if version in member.versions.usable for hazard in _hazards_of_jump(member, version)
+        hazard for member in roles if version in member.releases.usable for hazard in _hazards_of_jump(member, version)
     ]
 
 
@@ -107,7 +107,7 @@ def record_served(role: RoleRound, update: Update) -> None:
 def _mounts(role: RoleRound, version: str) -> Mapping[str, ServiceMounts]:
     """Return the volumes of a version's services, including those that only the role declares."""
     slot = role.new_slot(version)
-    release = role.versions.usable.get(version, ReleaseSpec())
+    release = role.releases.usable.get(version, ReleaseSpec())
 
     def records(setups: Mapping[str, Setup], released: Mapping[str, ServiceRecord]) -> dict[str, ServiceRecord]:
         return {

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from manor.model.responses import Phase
 from manor.model.role_state import Baseline, Fallback, Update, Watch
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 from manor.model.rules.watch_policy import data_risk, watch_settings
 from manor.model.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 from manor.verwalter.scheduler.roles import slots
@@ -92,7 +92,7 @@ def _restarted_daemons(role: RoleRound) -> list[str]:
     return [
         daemon
         for daemon in sorted(role.state.slots[slot].daemons)
-        if any(instance.restarts for _, instance in reported_instances(role, daemon, slot))
+        if any(instance.restarts for _, instance in instance_reports(role, daemon, slot))
     ]
 
 

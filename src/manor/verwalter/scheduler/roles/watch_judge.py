@@ -16,7 +16,7 @@ from manor.model.role_state import Failure, Fallback, Watch
 from manor.model.rules import watch_policy
 from manor.model.rules.role import RoleRound
 from manor.model.rules.rollback_safety import Assessment, Safety
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
@@ -207,7 +207,7 @@ def _judge_crashes(role: RoleRound, watch: Watch, evidence: Evidence) -> str | N
         return None
     if daemon in baseline.restarted and daemon not in (baseline.counts or {}):  # how often is unknown
         return None
-    states = [instance.state for _, instance in reported_instances(role, daemon, slot)]
+    states = [instance.state for _, instance in instance_reports(role, daemon, slot)]
     return rule.judge_crashes(
         evidence,
         old_s=(baseline.until_ts - baseline.since_ts) / 1000,
@@ -294,7 +294,7 @@ def _new_restart_loops(role: RoleRound, watch: Watch) -> Iterator[str]:
     """
     slot = watch_queries.watched_slot(role, watch)
     for daemon in sorted(role.state.slots[slot].daemons.keys() & set(watch.changed) - set(watch.baseline.restarted)):
-        if any(instance.crash_loop for _, instance in reported_instances(role, daemon, slot)):
+        if any(instance.crash_loop for _, instance in instance_reports(role, daemon, slot)):
             yield daemon
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from manor.model.responses import Phase
 from manor.model.role_state import Watch
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import reported_instances
+from manor.model.rules.starts import instance_reports
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS, watched_slot
 
 _RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down
@@ -100,7 +100,7 @@ def _downtime_causes(role: RoleRound, watch: Watch, down: Iterable[str]) -> Iter
     slot = watched_slot(role, watch)
     for daemon in filter(role.state.slots[slot].daemons.__contains__, down):
         is_unused = f"{role.name}/{daemon}" in watch.baseline.down and not role.placed(daemon, slot)
-        is_unhealthy = any(instance.state == "unhealthy" for _, instance in reported_instances(role, daemon, slot))
+        is_unhealthy = any(instance.state == "unhealthy" for _, instance in instance_reports(role, daemon, slot))
         if not is_unused and not is_unhealthy:
             yield f"{daemon} is down"
 
