@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from manor.client.conditions import service_routing
+from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Waiting
 from manor.compatibility.retired.deployment import wait_until_ready
@@ -46,7 +47,7 @@ def deploy(daemon, *polls, features=("listeners",), command=served_routes.descri
             return msgspec.convert({"shop/web-a.0": {"ready_for_ms": 60_000} | left.pop(0)}, kind)
         return msgspec.convert(responses[path], kind)
 
-    lines = list(command(SimpleNamespace(get=get), routes))
+    lines = list(command(Connection(SimpleNamespace(get=get)), routes))
     assert not left
     return lines
 
@@ -96,9 +97,9 @@ def test_a_port_may_open_after_the_health_check_has_passed():
 
 
 def test_a_volume_command_waits_for_the_port_and_only_warns_of_a_wrong_one(monkeypatch):
-    def after_save(agent, _routes):
+    def after_save(connection, _routes):
         lines = []
-        wait_until_ready(agent, ["shop/web"], lines.append)
+        wait_until_ready(connection.agent, ["shop/web"], lines.append)
         return lines
 
     monkeypatch.setattr("manor.deployment.services.ClusterView.projects", {})  # so it counts as ready
