@@ -46,7 +46,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     assert "has no backup" in lines.pop()
 
     back_up_roles(transfer, ["shop"])
-    assert lines == ["shop/cache: excluded", f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (live)"]
+    assert lines == ["shop/cache: excluded", f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (method: live)"]
     assert lacking() == ["none of blog/data"]
     assert next(check_backups(cluster, [host])).text.endswith("; run `manor backup now`")
 

@@ -85,7 +85,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
             shell(name, f"({loop}) </dev/null >/dev/null 2>&1 &")
         wait_until(lambda: min(counts().values()) > 10, "writes", within_s=60, tolerate=NODE_ERRORS)
         before = counts()
-        methods = dict(re.findall(r"shop/(\w+): saved as \w+ \((\w+)\)", manor("backup", "now")))
+        methods = dict(re.findall(r"shop/(\w+): saved as \w+ \(method: (\w+)\)", manor("backup", "now")))
         assert methods == dict.fromkeys(("postgres", "mariadb", "sqlite"), "paused") | {"uploads": "live"}
         assert all(count > before[name] for name, count in counts().items())
         drills = manor("backup", "drill")
@@ -155,7 +155,7 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         manor("setup", second, third)
         query("update t set n = 2")
         monkeypatch.setenv("VERSION", "2")
-        assert re.search(r"shop/data: saved as \w+ \(command\)", manor("deploy", "--backup"))
+        assert re.search(r"shop/data: saved as \w+ \(method: command\)", manor("deploy", "--backup"))
         assert "db became healthy" in manor("backup", "drill")
         assert "loads it when you deploy" in manor("backup", "restore", "shop", "-p", "staging", "--node", second)
         assert "`manor deploy` creates it" in manor("volumes", "move", "staging/data", third, status=1)
@@ -181,4 +181,4 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         [off_site] = json.loads(manor("backup", "list", "shop", "--json"))
         manor("backup", "restore", "shop", "--snapshot", off_site["id"])
         assert query("select n from t") == "2"
-        assert "(command)" in manor("backup", "now", "shop")
+        assert "(method: command)" in manor("backup", "now", "shop")

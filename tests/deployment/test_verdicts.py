@@ -51,7 +51,7 @@ def report(virtual_clock):
 def test_without_the_flag_it_looks_once(report):
     assert report(role("watching"), wait=False) == []
     (line,) = report(role("watching", only_reports=True), wait=False)
-    assert "v2 will not be rolled back automatically; if it fails, `manor rollback -p shop`" in line
+    assert "do not count on an automatic rollback of v2; if it fails, `manor rollback -p shop`" in line
     assert report({"version": "v2"}, wait=False) == report(None, wait=False) == []
 
 

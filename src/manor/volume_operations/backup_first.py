@@ -32,7 +32,7 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
         if snapshot is None:
             transfer.say(f"{key}: excluded")
         else:
-            transfer.say(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})")
+            transfer.say(f"{key}: saved as {snapshot.id[:8]} (method: {snapshot.method})")
 
 
 def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:

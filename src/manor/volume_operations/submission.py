@@ -147,7 +147,7 @@ class Operations:
             for volume in operation.volumes:
                 attempts.enter_context(changes.attempt(volume, _describe_submitted(operation)))
             require_applied(self._connection.submit(StartVolumeOperation(id=id, operation=operation)), "volumes")
-        self.say("the nodes carry this out, also if this command ends")
+        self.say("the nodes carry this out even if you interrupt this command")
         return self.follow(id)
 
     def cancel(self, id: str) -> Operation:

@@ -45,7 +45,7 @@ def _now(context: Context) -> int:
             status = FAILED
             continue
         snapshot = attempt.snapshot
-        print(f"{key}: saved as {snapshot.id[:8]} ({snapshot.method})" if snapshot else f"{key}: excluded")
+        print(f"{key}: saved as {snapshot.id[:8]} (method: {snapshot.method})" if snapshot else f"{key}: excluded")
         changes.forget(key)  # that line says it
         if snapshot is not None:
             taken[key] = snapshot.time

@@ -68,6 +68,13 @@ def _window(text: str) -> float:
     raise argparse.ArgumentTypeError("write a duration from 1h to 365d, such as `7d`, or `off`")
 
 
+def _describe_schedule(schedule: str) -> str:
+    match schedule.split():
+        case [minute, hour, "*", "*", "*"] if minute.isdecimal() and hour.isdecimal():
+            return f"daily at {hour:0>2}:{minute:0>2}"
+    return f"on the schedule `{schedule}`"
+
+
 def _retention(text: str) -> dict[str, int]:
     parts = [re.fullmatch("(last|hourly|daily|weekly|monthly|yearly)=([0-9]{1,6})", part) for part in text.split(",")]
     if not all(parts):
@@ -173,7 +180,7 @@ def enable(context: Context) -> None:
     changes.made(_SUBJECT, "backups are enabled")
     if repository.key == before.repository.key and options.key_file is None:
         print(f"the recovery key is unchanged, and saved in {_save_key(key_directory, repository.key)}")
-    print(f"every volume is backed up at `{schedule}` (UTC); `manor backup now` takes a backup at once")
+    print(f"every volume is backed up {_describe_schedule(schedule)} (UTC); `manor backup now` takes a backup at once")
     if not window_s:
         print("only those backups can be restored; with `--window 7d`, any moment of the last week can")
     elif older := [name for name, response in zip(survey.configured, found, strict=True) if not response.is_continuous]:
