@@ -40,8 +40,8 @@ def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
     volumes = set() if setup is None else set(binding_volumes(role, setup))
     if not volumes:
         return volumes
-    release = role.releases.usable.get(contents.version)
-    process = None if release is None else release.daemons.get(name) or release.commands.get(name)
+    release = role.release_in(slot)
+    process = release.daemons.get(name) or release.commands.get(name)
     return volumes if process is None else volumes - process.read_only_volumes
 
 

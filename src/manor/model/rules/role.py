@@ -11,7 +11,7 @@ import msgspec
 
 from manor.model.declaration import OF_THE_ROLE, Daemon, Role
 from manor.model.names import name_instance
-from manor.model.release import ServiceRecord
+from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import Instance
 from manor.model.responses import Phase
 from manor.model.role_state import RoleState, Setup, Slot
@@ -26,6 +26,7 @@ _WINDOW_RESTARTS_MAX: Final = 4
 
 # The first window is capped, because one late crash may only be a wait for a database that has timed out.
 _FIRST_WINDOW_MAX_MS: Final = 30_000
+_NO_RELEASE: Final = ReleaseSpec()
 
 
 @dataclass(slots=True)
@@ -183,9 +184,12 @@ class RoleRound:
         slots = [name for name, slot in self.state.slots.items() if daemon in slot.daemons]
         return len(slots) == 2 and self.suffix(daemon, slots[0]) == self.suffix(daemon, slots[1])
 
+    def release_in(self, slot: str) -> ReleaseSpec:
+        """Return a slot's release, or an empty one if its file is gone or invalid."""
+        return self.releases.usable.get(self.state.slots[slot].version, _NO_RELEASE)
+
     def container_format(self, slot: str) -> int:
-        release = self.releases.usable.get(self.state.slots[slot].version)
-        return 1 if release is None else release.container_format
+        return self.release_in(slot).container_format
 
     def is_setup_release(self, version: str) -> bool:
         """Return whether `manor run` made it, before the first deployment."""
@@ -288,8 +292,7 @@ class RoleRound:
 
     def daemon_record(self, daemon: str, slot: str) -> ServiceRecord | None:
         """Return the daemon's entry in the slot's release, if releases declare the role."""
-        release = self.releases.usable.get(self.state.slots[slot].version) if self.from_release else None
-        return None if release is None else release.daemons.get(daemon)
+        return self.release_in(slot).daemons.get(daemon) if self.from_release else None
 
     def lingering(self, daemon: str, slot: str, host: str | None = None) -> int:
         """Count a slot's instances that still run or are stopping. A node that has not reported yet may have one."""

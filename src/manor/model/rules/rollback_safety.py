@@ -127,8 +127,8 @@ def _all_written_volumes(role: RoleRound, slot: str) -> set[str]:
 
 
 def _processes(role: RoleRound, slot: str) -> Mapping[str, ServiceRecord]:
-    release = role.releases.usable.get(role.state.slots[slot].version)
-    return {} if release is None else {**release.commands, **release.daemons}
+    release = role.release_in(slot)
+    return {**release.commands, **release.daemons}
 
 
 def _keeps_base_image(before: ServiceRecord, after: ServiceRecord) -> bool:

@@ -113,8 +113,7 @@ def _begin(role: RoleRound, update: Update) -> None:
         _add_findings(role, doubt="the files were not checked after an earlier update")
     kept = {state.version, state.previous, *state.earlier[-role.declaration.keep_versions :]}
     state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
-    release = role.releases.usable.get(state.slots[update.target].version)
-    is_compose = release is not None and release.project is not None
+    is_compose = role.release_in(update.target).project is not None
     previous = state.data_check or DataCheck()
     check = DataCheck(update=update.id, count=previous.count, latest=previous.latest)
     has_started = bool(update.goals or update.step or update.run)

@@ -299,8 +299,8 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
     """Return the settings of a pause for each daemon that is meant to run; see `scheduler/pauses.py`."""
     state = role.state
     slot = state.slot if state.update is None else state.update.growing
-    release = role.releases.usable.get(state.slots[slot].version)
-    if release is None or not release.max_wait_s:
+    release = role.release_in(slot)
+    if not release.max_wait_s:
         return {}
     daemons = role.declaration.daemons
     return {

@@ -178,6 +178,5 @@ def _start_limit_ms(role: RoleRound, update: Update, daemon: str) -> int:
 
 def _max_wait_ms(role: RoleRound, update: Update) -> int:
     """Return how long requests wait. A shorter setting than the default does not shorten a start."""
-    release = role.releases.usable.get(role.state.slots[update.target].version)
-    max_wait_s = max(MAX_WAIT_S, 0 if release is None else release.max_wait_s)
+    max_wait_s = max(MAX_WAIT_S, role.release_in(update.target).max_wait_s)
     return 1000 * min(max_wait_s, MAX_WAIT_S_MAX - _DECISION_TAKES_S)
