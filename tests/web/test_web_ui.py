@@ -74,7 +74,7 @@ def test_the_pages_of_a_cluster_without_verwalter(tmp_path: Path) -> None:
     with running(*agents), subprocess.Popen([tmp_path / hostile, "1000"]) as sleeping:
         try:
             introduce(agents)
-            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), what="all know all")
+            wait_until(lambda: all(agent.sees_alive(agents) for agent in agents), what="all know all", tolerate=OSError)
             addresses = " ".join(f"http://{agent.address}" for agent in agents)
             assert agents[2].process is not None
             run(

@@ -54,7 +54,7 @@ def observe(machine, **fields):
         found = machine.status().data_observations.get("shop")
         return found is not None and found.id == request.id and found
 
-    return wait_until(response, machine.describe)
+    return wait_until(response, machine.describe, tolerate=OSError)
 
 
 class Server:
@@ -127,11 +127,11 @@ def test_an_upload_counts_if_a_job_rewrites_it_but_not_if_the_old_instance_does(
     machine.start()
     upload = machine.root / "volumes/shop/data/upload"
     update = {"baseline": "1", "job_volumes": ("data",)}
-    wait_until(lambda: upload.exists() and upload.read_text() == "first\n", machine.describe)
+    wait_until(lambda: upload.exists() and upload.read_text() == "first\n", machine.describe, tolerate=OSError)
     observe(machine, id="1", **update)
 
     upload.with_name("go").touch()
-    wait_until(lambda: upload.read_text() == "second\n", machine.describe)
+    wait_until(lambda: upload.read_text() == "second\n", machine.describe, tolerate=OSError)
     assert observe(machine, id="2", **update).rewritten == ""
 
     done = machine.run("lithos_cmd", "--master", machine.config, "shop", "migrate", stdin=subprocess.DEVNULL)
@@ -149,7 +149,9 @@ def test_each_database_with_tables_needs_a_ledger_with_an_entry(server):
     }
     for statements, is_covered in steps.items():
         server.run(statements, "reports")
-        observation = wait_until(lambda: (found := server.observe()).schemas and found, server.observe)
+        observation = wait_until(
+            lambda: (found := server.observe()).schemas and found, server.observe, tolerate=OSError
+        )
         assert observation.has_ledger
         database = observation.missing_ledger.partition(" has no ")[0]
         assert database == ("" if is_covered else "the database 'reports' in db"), statements

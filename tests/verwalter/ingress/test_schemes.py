@@ -65,7 +65,7 @@ def serve_https(ingress, instances=(), **options):
     entry = {"domain": "shop.test", "port": 5001, "scheme": "https", **options}
     routes = declared_routes("shop/web", {"routes": [entry]})
     ingress.serve(routes, instance_addresses={"shop/web": [*instances, ingress.address]})
-    wait_until(lambda: ingress.problems() == [])
+    wait_until(lambda: ingress.problems() == [], tolerate=OSError)
 
 
 @pytest.mark.parametrize("sticky", [False, True])
@@ -112,26 +112,28 @@ def test_the_socket_of_a_killed_nginx_prevents_neither_a_start_nor_a_reload():
         (ingress.directory / f"{SOCKET_PREFIX}{ingress.address}:5001").touch()
         serve_https(ingress)
         serve_https(ingress, domain="blog.test")
-        wait_until(lambda: ingress.request("blog.test") == (200, "blog.test"))
+        wait_until(lambda: ingress.request("blog.test") == (200, "blog.test"), tolerate=OSError)
 
 
 def test_a_customary_port_is_detected_without_a_request_and_again_for_each_release():
     routes = declared_routes("shop/web", {"domains": ["shop.test:8443"]})
     with Ingress() as ingress:
         ingress.serve(routes, versions={"shop/web": "v1"})
-        wait_until(lambda: ingress.problems() == [])
+        wait_until(lambda: ingress.problems() == [], tolerate=OSError)
         plan = IngressPlan(routes=routes, addresses={"shop/web": ingress.address})
         with serving(ingress, 8443, tls=True):
-            wait_until(lambda: SchemeDetector(ingress.directory).complete(plan).routes[0].scheme == "https")
-            wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"))
+            wait_until(
+                lambda: SchemeDetector(ingress.directory).complete(plan).routes[0].scheme == "https", tolerate=OSError
+            )
+            wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"), tolerate=OSError)
         with serving(ingress, 8443, tls=False):
             ingress.serve(routes, versions={"shop/web": "v2"})
-            wait_until(lambda: ingress.request("shop.test") == (200, "plain"))
+            wait_until(lambda: ingress.request("shop.test") == (200, "plain"), tolerate=OSError)
 
 
 def test_another_port_is_detected_after_a_failed_request():
     with Ingress() as ingress, serving(ingress, 5001, tls=True):
         ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:5001"]}))
-        wait_until(lambda: ingress.problems() == [])
+        wait_until(lambda: ingress.problems() == [], tolerate=OSError)
         assert ingress.request("shop.test")[0] == 502
-        wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"))
+        wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"), tolerate=OSError)
