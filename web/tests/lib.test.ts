@@ -7,6 +7,7 @@ import { findIncidents, mostFailing, unsuspectedFor } from "../src/lib/incidents
 import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
+import { linePerService } from "../src/lib/graph-queries.ts"
 import { readable } from "../src/lib/logs.ts"
 import { layOut, type Marker } from "../src/lib/marker-layout.ts"
 import { nameInstance } from "../src/lib/names.ts"
@@ -284,4 +285,10 @@ test("crowded markers are labelled by the failed release, or else by the newest"
 test("instances are named without their slots", () => {
   const names = ["shop/web-a.0", "web-b-7.0", "plan-a-b.1", "shop/cmd.migrate", "cmd-a.0", "shop/web"]
   assert.deepEqual(names.map(nameInstance), ["shop/web.0", "web.7", "plan-a.1", "shop/migrate", "cmd.0", "shop/web"])
+})
+
+test("a graph's lines are named after services, also those of jobs", () => {
+  const [, pattern] = /"process", "(.*)"/.exec(linePerService("shop").combine("sum", "up"))!
+  const serviceOf = (process: string) => new RegExp(`^${pattern}$`).exec(process)![1]
+  assert.deepEqual(["web-a", "web-b-7", "cmd.migrate", "cmd-a"].map(serviceOf), ["web", "web", "migrate", "cmd"])
 })

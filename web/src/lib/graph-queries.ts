@@ -14,12 +14,12 @@ export const oneLine = (matcher: string): Lines => ({
 
 const keeping = (...labels: (string | undefined)[]) => `by (${labels.filter(Boolean).join(", ")})`
 
-/** Also of services that no longer exist. A lithos process is SERVICE-SLOT or SERVICE-SLOT-N. */
+/** Also of services that no longer exist. A lithos process is SERVICE-SLOT, SERVICE-SLOT-N or cmd.SERVICE. */
 export const linePerService = (sandbox: string): Lines => ({
   matcher: `sandbox=${JSON.stringify(sandbox)}`,
   combine(operation, inner, by) {
     const perProcess = `${operation} ${keeping("process", by)} (${inner})`
-    const named = `label_replace(${perProcess}, "service", "$1", "process", "(.*?)(-[ab](-[0-9]+)?)?")`
+    const named = `label_replace(${perProcess}, "service", "$1", "process", "(?:cmd[.])?(.*?)(-[ab](-[0-9]+)?)?")`
     return `${operation} ${keeping("service", by)} (${named})`
   },
 })
