@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.cli.doctor.finding import Finding, Outage, Verdict
-from manor.client.problems import fetch_problems, format_remedy, group_problems
+from manor.client.problems import fetch_problems, format_remedy
 from manor.config.errors import ManorError, visible
 from manor.http.client import NoConnection
 from manor.provision.clusters import Cluster
@@ -24,13 +24,11 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
     except ManorError as error:
         yield Outage("cluster", f"health is unknown: {error}")
         return
-    for lead, parts in group_problems(problems):
-        text = visible(
-            " Also, ".join(f"{problem.message}. {format_remedy(problem, cluster.name)}" for problem in (lead, *parts))
-        )
-        if lead.severity == "critical":
-            yield Outage(f"cluster: {lead.kind}", text)
+    for problem in problems:
+        text = visible(f"{problem.message}. {format_remedy(problem, cluster.name)}")
+        if problem.severity == "critical":
+            yield Outage(f"cluster: {problem.kind}", text)
         else:
-            yield Finding(f"cluster: {lead.kind}", Verdict.WARNING, text)
+            yield Finding(f"cluster: {problem.kind}", Verdict.WARNING, text)
     if not problems:
         yield Finding("cluster", Verdict.GOOD, "no problems")
