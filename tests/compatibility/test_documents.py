@@ -8,11 +8,14 @@ import pytest
 
 from manor.compatibility.retired.deployment import compose_deployment
 from manor.deployment.assemble.from_images import release_of
+from manor.deployment.execute import ingress_changes
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.goal import Goal
 from manor.deployment.plan.requests import Change
 from manor.deployment.session import CallbackDisplay
+from manor.model.allowances import Allowances
+from manor.model.ingress.routes import declared_routes
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -70,3 +73,18 @@ def test_each_path_builds_the_type_that_it_was_released_with(tmp_path, monkeypat
 def test_a_callback_that_is_not_given_is_none():
     assert Goal(project="shop").kill is None
     assert Change(None, None).kill is None
+
+
+def test_allowances_stand_in_for_a_sandbox(monkeypatch):
+    (route,) = declared_routes("shop/web", {"publish": ["8000:80"]})
+    sandboxes = {"a": Allowances(ports=((80, 443),)), "b": Allowances(ports=((80, 8000),))}
+    forbidding = []
+
+    def closed(role, forbids, snapshot):
+        forbidding.extend(node for node in sandboxes if forbids(node, route))
+
+    monkeypatch.setattr(ingress_changes, "forbidden_routes_closed", closed)
+    monkeypatch.setattr(ingress_changes, "_wait", lambda _, condition: condition(None))
+    monkeypatch.setattr(ingress_changes, "_require_applied", lambda _: None)
+    ingress_changes.wait_for_refusals(None, "shop", sandboxes)
+    assert forbidding == ["a"]

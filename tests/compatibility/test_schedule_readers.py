@@ -10,6 +10,7 @@ from manor.client import snapshot
 from manor.deployment.plan import review
 from manor.model import schedule, schedule_parts
 from manor.model.views import services, volumes
+from manor.model.views.compose import is_compose_project
 from manor.volumes import pin
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
@@ -51,3 +52,10 @@ def test_a_fetched_schedule_is_json():
     assert json.loads(json.dumps(fetched)) == DATA
     services.role_state(fetched, "shop").slots.clear()
     assert services.role_state(fetched, "shop").slots
+
+
+def test_a_state_needs_only_the_keys_that_were_read():
+    slot = {"daemons": {"web": {"image": "shop-web.0123abcd", "config": "/config/service.yaml"}}}
+    schedule = {"roles": {"shop": {"version": "v1"}}, "state": {"shop": {"slots": {"a": slot}}}}
+    with pytest.warns(DeprecationWarning, match="this dict as `schedule`"):
+        assert is_compose_project(schedule, "shop")

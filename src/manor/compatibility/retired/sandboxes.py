@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import SimpleNamespace
+from typing import Any
+
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.allowances import Allowances
 
@@ -11,3 +15,10 @@ def as_allowances(sandbox: SandboxConfig | Allowances) -> Allowances:
 
 
 allowances_of = staticmethod(as_allowances)
+
+
+def as_configs(sandboxes: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Convert for a function that reads only each config's `allowances`."""
+    if not any(isinstance(sandbox, Allowances) for sandbox in sandboxes.values()):
+        return sandboxes
+    return {node: SimpleNamespace(allowances=as_allowances(sandbox)) for node, sandbox in sandboxes.items()}

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from manor.model.role_state import RoleState
+from manor.model.round_input import salvage
 from manor.model.schedule import COUNT_MAX, found_at
 from manor.model.schedule_parts import NetworkPart, RolePart, Schedule
 from manor.volumes.operation import Operation
@@ -14,9 +15,21 @@ from manor.volumes.pin import VolumePin
 ScheduleData = Mapping[str, Any]
 
 
+class _HandWrittenSchedule(Schedule):
+    """A released program's schedule. Its state may have only the keys that the released function looked at."""
+
+    def partial_state_of(self, role: str) -> RoleState:
+        state = dict(self._table("state", role))
+        if watch := self._table("state", role, "watch"):
+            state["watch"] = {"baseline": {}, "fallback": {}, **watch}
+        # The built-in scheduler's state was recognized by its slots, and now is by its version.
+        version = (self.version_of(role) or "unknown") if "slots" in state else ""
+        return salvage({"version": version, **state, "slots": self._table("state", role, "slots")}, RoleState)
+
+
 def _fresh(schedule: object) -> Schedule:
     """Return a schedule that shares no decoded part, because a released caller may modify what it gets."""
-    return Schedule(schedule) if isinstance(schedule, Mapping) else Schedule()
+    return _HandWrittenSchedule(schedule) if isinstance(schedule, Mapping) else Schedule()
 
 
 def as_schedule(schedule: object) -> Schedule:

@@ -265,6 +265,9 @@ CHANGES = Changes(
             "running": "model.release:ReleaseSpec.read",
         },
         "deployment.assemble.shipped_notices:check_shipped_files": {"current": "model.release:ReleaseSpec.read"},
+        "deployment.execute.ingress_changes:wait_for_refusals": {
+            "sandboxes": "compatibility.retired.sandboxes:as_configs"
+        },
         "deployment.execute.ingress_changes:wait_for_withdrawal": {
             "connection": "compatibility.retired.deployment.session:as_connection"
         },
