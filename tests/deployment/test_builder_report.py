@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.assemble.build_images import build
+from manor.deployment.assemble.build_images import build_containers
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 
@@ -15,5 +15,5 @@ def test_the_last_row_names_the_builder(tmp_path):
     (tmp_path / "app/Dockerfile").write_text("FROM scratch\nCOPY Dockerfile /\n")
     (tmp_path / "vagga.yaml").write_text("containers: { c: { setup: [!Dockerfile app/Dockerfile] } }")
     display = Mock()
-    build(tmp_path, ["c"], QuietDisplay(display))
+    build_containers(tmp_path, ["c"], QuietDisplay(display), ["_build"])
     display.node.assert_called_with("build", "ready (buildah)")
