@@ -11,8 +11,7 @@ import pytest
 
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
-from manor.deployment.assemble.build_images import build as build_images
-from manor.deployment.assemble.build_images import build_role_images
+from manor.deployment.assemble.build_images import build_containers, build_role_images
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
@@ -165,7 +164,7 @@ def test_a_failed_build_ends_with_its_own_output(tiny, monkeypatch):  # noqa: F8
     )
     monkeypatch.setenv("VAGGA_SETTINGS", folder.settings)
     with pytest.raises(DeployFailed) as raised:
-        build_images(folder.root, ["broken", "fine"], QuietDisplay(Mock()), ["_build", "-j", "2"])
+        build_containers(folder.root, ["broken", "fine"], QuietDisplay(Mock()), ["_build", "-j", "2"])
     assert "reason-42" in str(raised.value) and "noise" not in str(raised.value)
 
 
@@ -216,7 +215,7 @@ def test_an_account_that_the_image_lacks_is_named_at_its_line(project, monkeypat
 
     write("user: apq")
     with pytest.raises(DeployFailed):
-        build_images(project.root, ["shop-web"], QuietDisplay(Mock()), ["_build", "--layered"])
+        build_containers(project.root, ["shop-web"], QuietDisplay(Mock()), ["_build", "--layered"])
     for option, account in {"user: apq": "user `apq`", "group_add: [staff]": "group `staff`"}.items():
         with pytest.raises(DeployFailed, match=f"^compose.yaml:4:5: web: the image's {account}"):
             Review(print).report(check_accounts(*write(option)))
@@ -256,7 +255,7 @@ def test_only_a_service_that_runs_needs_a_command(project, monkeypatch):  # noqa
         compiled = Compiled(project.root, f"services: {{base: {{image: 'oci:image', scale: {scale}}}}}")
         for name, text in compiled.files.items():
             (project.root / name).write_text(text)
-        build_images(project.root, ["shop-base"], Mock(), ["_build", "--layered"])
+        build_containers(project.root, ["shop-base"], Mock(), ["_build", "--layered"])
         return list(check_executables(compiled.project, finished(compiled)))
 
     assert build(scale=0) == []

@@ -11,7 +11,7 @@ from manor.client.connection import Connection
 from manor.config.errors import ConfigError
 from manor.delivery.progress import QuietDisplay
 from manor.delivery.source import shared_layers
-from manor.deployment.assemble.build_images import build as build_images
+from manor.deployment.assemble.build_images import build_containers
 from manor.deployment.assemble.compilation import (
     load_compose,
 )
@@ -114,7 +114,7 @@ def test_a_base_image_stays_although_another_command_has_refreshed_the_cache(tea
     assert team.deploy("laptop") == "17"
     team.registry.push("18")
     refresh = ["--file", ".vagga/.compose/shop/vagga.yaml", "_build", "--layered", "--refresh"]
-    build_images(project.root / "laptop", ["shop-db"], QuietDisplay(Mock()), refresh)
+    build_containers(project.root / "laptop", ["shop-db"], QuietDisplay(Mock()), refresh)
     assert team.deploy("laptop") == "17"
 
 
