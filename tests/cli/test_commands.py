@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 from enum import IntEnum
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -75,6 +76,9 @@ def manor(tmp_path, monkeypatch, capsys):
     responses["/v1/status"] = Status(leader=Leader(hostname="a"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))
+    # These bind the name when they are imported, and would keep the patch for later tests.
+    import_module("manor.cli.projects.deploy")
+    import_module("manor.cli.projects.push")
     monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("live", tmp_path, ClusterFile()))
 
     def run(words):
