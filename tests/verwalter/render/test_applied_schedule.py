@@ -167,3 +167,36 @@ def test_a_returning_nodes_database_matches_the_file_that_it_rendered_before(tmp
     work = RoleWork("shop", variables_of_node(envelope.data, node)["shop"], "lithos")
     assert applied_schedule._scheduled_daemons(work, envelope, tmp_path)["db-a"] == ScheduledDaemon.of(entry)
     assert applied_schedule._own_generations(envelope, node) == {"shop/rows": generation}
+
+
+def test_a_database_is_not_confirmed_while_a_render_that_would_stop_it_is_in_progress(tmp_path, monkeypatch):
+    options = options_in(tmp_path)
+    running = {"template": "lithos", "daemons": {"db": {"image": "db.1", "config": "/db.yaml"}}}
+
+    async def take_schedules(writer):
+        may_finish = asyncio.Event()
+
+        async def render(*_):
+            await may_finish.wait()
+            return RenderResult(number=1, status=0, text="new")
+
+        monkeypatch.setattr(Renderer, "perform", render)
+        steps = asyncio.Queue()
+        deployer = Deployer(options, Storage(tmp_path), Errors(), lambda: None)
+        deployer.on_schedule = lambda *schedule: steps.put_nowait(schedule)
+        task = asyncio.create_task(deployer.run())
+        for number, wanted in enumerate([STOPPED, running]):
+            data = {"nodes": {"alpha": {"roles": {"shop": wanted}}}}
+            deployer.want(Envelope(hash=str(number), timestamp=number, origin="1", epoch=1, data=data))
+            writer.note_schedule(options, *await asyncio.wait_for(steps.get(), 60))
+        writer.note_progress(set(), {"shop"})
+        writing = asyncio.create_task(writer.run())
+        applied = await asyncio.to_thread(wait_until, lambda: read_applied_schedule(tmp_path / "applied.json"))
+        may_finish.set()
+        task.cancel()
+        writing.cancel()
+        await asyncio.wait([task, writing])
+        return applied
+
+    applied = asyncio.run(take_schedules(AppliedScheduleWriter(tmp_path, Errors(), lambda: 3)))
+    assert (applied.pending, applied.daemons) == (("shop",), {})

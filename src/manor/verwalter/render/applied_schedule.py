@@ -63,12 +63,16 @@ class AppliedScheduleWriter(FileWriter):
                 self._applied.update(earlier.applied)
 
     def note_schedule(self, options: Options, envelope: Envelope, works: Sequence[RoleWork]) -> None:
-        """Take the schedule that the next `note_progress` is about."""
+        """Take the schedule that the next `note_progress` is about.
+
+        `works` includes the renders of earlier schedules that are still in progress. A sandbox with several is not
+        predicted: an instance that started now could be stopped by the first, and started again by the second.
+        """
         self._generations = _own_generations(envelope, options.identity.hostname)
         self._daemons = {}
-        role_counts = Counter(work.sandbox for work in works)
+        render_counts = Counter(work.sandbox for work in works)
         for work in works:
-            if work.sandbox in self._applied or role_counts[work.sandbox] > 1:
+            if work.sandbox in self._applied or render_counts[work.sandbox] > 1:
                 continue
             if (daemons := _scheduled_daemons(work, envelope, options.config_dir)) is not None:
                 self._daemons[work.sandbox] = daemons

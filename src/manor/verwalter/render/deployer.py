@@ -333,7 +333,8 @@ class Deployer:
         if len(self._busy) > was_busy:
             self._write()  # before any of their commands runs
         self._start_jobs(envelope, unrendered={*outdated, *self._rendering})
-        self.on_schedule(envelope, works)
+        overtaken = [work for work in self._rendering.values() if work not in works]
+        self.on_schedule(envelope, [*overtaken, *works])
         self.on_progress(
             {work.sandbox for work in works if self._is_applied(work.role)},
             {work.sandbox for work in works if not self._is_applied(work.role)},
