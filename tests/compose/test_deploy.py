@@ -275,7 +275,7 @@ def test_releases_that_fail_after_their_start_are_rolled_back(user, tmp_path):
     for project in (flaky, crashing):
         bad = wait_until(partial(rolled_back, project), "the rollback", within_s=180, tolerate=NODE_ERRORS)
         assert (bad["result"], bad["verdict"]["outcome"]) == ("failed", "rolled back")
-        assert bad["changes"] == [{"service": "app", "kind": "updated", "detail": None}]
+        assert bad["changes"] == [{"service": "app", "kind": "updated", "detail": "BAD"}]
         user.manor(project, "down", "--yes")
 
 
