@@ -59,6 +59,11 @@ def test_nothing_is_awaited_from_dead_nodes_or_those_without_an_ingress():
     assert printed({"a": node(), "b": {"state": "dead"}, "c": node(is_enabled=False, checked=())}) == [PORT, URL]
 
 
+def test_a_url_that_shows_the_maintenance_page_comes_with_a_warning():
+    warning = "warning: shop/web: visitors get the maintenance page until `manor maintenance off -p shop`"
+    assert printed({"a": node(in_maintenance=["shop/web", "blog/web"])}) == [warning, PORT, URL]
+
+
 def test_it_waits_for_the_ingress_and_then_for_the_firewall_check():
     closed = [{"port": "8000/tcp", "cause": "a rule", "remedy": "open it"}]
     assert printed({"a": node(routes=0)}, {"a": node(checked=())}, {"a": node(closed=closed)}) == [

@@ -7,7 +7,7 @@ a firewall closes it, which may be on purpose.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -100,6 +100,7 @@ def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, Nod
     current = {name for name, report in reports.items() if has_routes_applied(report, scheduled)}
     survey.with_listeners = {name for name, own in alive.items() if own and has_feature(own, Feature.LISTENERS)}
     survey.warnings += port_warnings(routes, reports, schedule)
+    survey.warnings += _maintenance_warnings(routes, reports.values())
     for index, route in enumerate(routes):
         own = granted.get((route.service, str(route)))
         if own is None or (own.options or RouteOptions()) != (route.options or RouteOptions()):
@@ -118,6 +119,16 @@ def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, Nod
                     for name, report in reports.items()
                 }
     return survey
+
+
+def _maintenance_warnings(routes: Sequence[Route], reports: Iterable[NodeReport | None]) -> list[str]:
+    ingresses = (report.ingress for report in reports if report and report.ingress)
+    closed = {service for ingress in ingresses for service in ingress.in_maintenance or ()}
+    roles = {route.service: route.role for route in routes if route.service in closed}
+    return [
+        f"{service}: visitors get the maintenance page until `manor maintenance off -p {role}`"
+        for service, role in roles.items()
+    ]
 
 
 def _has_ingress(report: NodeReport | None) -> bool:
