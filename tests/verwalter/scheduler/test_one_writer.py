@@ -67,6 +67,14 @@ def test_a_long_drain_does_not_count_against_the_new_release_but_a_stuck_stop_do
     assert images(play) == {image}
 
 
+def test_an_update_says_that_it_waits_for_a_drain():
+    play, _ = start(release("app", "old"), stop_s=100)
+    play.runtime["site"]["v2"] = release("app", "new")
+    answer_to(play, role="site", action="start_update", version="v2")
+    after(play, 0.5)
+    assert play.schedule["roles"]["site"]["update"]["waits_for"] == "the previous app to finish its requests"
+
+
 @pytest.mark.parametrize("update", ["rolling", "blue-green"])
 @pytest.mark.parametrize(("image", "at_once"), [("postgres", 1), ("uploads", 2)])
 def test_start_first_overlaps_unless_the_node_reports_a_database(image, at_once, update):

@@ -254,7 +254,7 @@ def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str]
         limit = _raise_goal(role, update, daemon, share)
         if not _daemon_reached(role, update, daemon, growing, limit):
             unreached.append(daemon)
-            role.waits_for = role.waits_for or _describe_wait(role, daemon, growing)
+            role.waits_for = role.waits_for or _describe_wait(role, update, daemon, growing)
     if unreached:
         if any(role.is_draining(daemon, update.shrinking) for daemon in unreached):
             _suspend_timeout(role, update)
@@ -316,9 +316,11 @@ def _unmanaged_hosts(role: RoleRound, daemon: str) -> set[str]:
     return hosts & stopped
 
 
-def _describe_wait(role: RoleRound, daemon: str, slot: str) -> str:
+def _describe_wait(role: RoleRound, update: Update, daemon: str, slot: str) -> str:
     subject = f"{daemon} of {role.state.slots[slot].version}"
     placed = role.placed(daemon, slot)
+    if not placed and role.is_draining(daemon, update.shrinking):
+        return f"the previous {daemon} to finish its requests"
     if not placed:
         return f"{subject} to start"
     if role.ready(daemon, slot, placed, any_age=True) < sum(placed.values()):
