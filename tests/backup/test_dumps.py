@@ -19,6 +19,7 @@ from manor.backup.protocol import Request
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
+from manor.volumes.dump_check import DumpCheck
 from tests.backup.places import ROOT
 from tests.backup.test_methods import SERVERS, config, drill_result, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY
@@ -318,3 +319,24 @@ def test_postgres_with_its_log_in_another_volume_is_restored_into_one(machine, n
     database.restore(snapshot)
     assert database.query("select n from t order by n") == ["0", "1"]
     assert take.back_up(node, KEY).method == "paused"
+
+
+@pytest.mark.system
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_files_are_the_backup_if_the_command_dumps_an_empty_database(machine, node, request):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
+    for form in ("-Fp", "-Fc", "-Z1", "--data-only"):
+        for name, lacks_tables in (("postgres", True), ("shop", False)):
+            check = DumpCheck()
+            check.write(database.dump(f"pg_dump -U shop {form} {name}"))
+            check.finish()
+            assert check.lacks_tables == lacks_tables, (form, name)
+
+    declare(node, ["pg_dump", "-U", "shop", "postgres"])
+    snapshot = take.back_up(node, KEY)
+    assert (snapshot.method, snapshot.spare) == ("paused", False)
+    assert node.restic().snapshots(KEY)[-1].id.startswith(snapshot.id)
+    database.query("delete from t")
+    database.restore(snapshot)
+    assert database.query("select n from t") == ["0"]

@@ -92,7 +92,7 @@ def test_retention_spares_other_clusters_and_a_failed_dump_leaves_no_snapshot(no
     configure(node, "new")
     take.back_up(node, KEY)
     newest = take.back_up(node, KEY)
-    monkeypatch.setattr(dumps, "by_declared_command", lambda _: Capture("command", stream=partial_dump))
+    monkeypatch.setattr(dumps, "by_declared_command", lambda *_: Capture("command", stream=partial_dump))
     with pytest.raises(ManorError, match="database exited"):
         take.back_up(node, KEY)
     assert take.apply_retention(node, KEY)

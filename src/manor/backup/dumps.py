@@ -23,13 +23,13 @@ from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command
 from manor.volumes.capture import SILENCE_MAX_S, CaptureFailed, capture, local_dump_command
-from manor.volumes.dump_check import is_sqlite_dump
+from manor.volumes.dump_check import DumpCheck, is_sqlite_dump
 
 TCP_LISTEN: Final = "0A"
 LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
 
 
-def by_declared_command(target: Target) -> Capture | None:
+def by_declared_command(target: Target, check: DumpCheck | None = None) -> Capture | None:
     """Return the capture by the volume's `command`, or None if it has none that a service of the volume could run."""
     if (job := target.backup_command) is None:
         return None
@@ -40,7 +40,8 @@ def by_declared_command(target: Target) -> Capture | None:
     running = (record for record in inside.containers_using(target) if record.state == "running")
     if (container := next((record for record in running if record.name == name), None)) is None:
         raise BackupFailed("method", f"{name} is not running, so the backup command cannot; see `manor ps`")
-    return Capture("command", _daemon_of(target, container), lambda sink: _dump(target, container, job.command, sink))
+    stream = partial(_dump, target, container, job.command, check=check)
+    return Capture("command", _daemon_of(target, container), stream)
 
 
 def by_own_program(target: Target, servers: Mapping[str, Server], reason: BackupFailed) -> Capture:
@@ -72,11 +73,13 @@ def _daemon_of(target: Target, container: Record) -> str:
     return max((name for name in target.daemons() if process.startswith((f"{name}-", f"{name}."))), key=len, default="")
 
 
-def _dump(target: Target, container: Record, words: Sequence[str], sink: IO[bytes]) -> None:
+def _dump(
+    target: Target, container: Record, words: Sequence[str], sink: IO[bytes], check: DumpCheck | None = None
+) -> None:
     die_with_parent = partial(set_parent_death_signal, signal.SIGKILL)
     try:
         command = local_dump_command(target.master, container.name, words)
-        with closing(capture(command, prepare=die_with_parent, silence_max_s=SILENCE_MAX_S)) as blocks:
+        with closing(capture(command, prepare=die_with_parent, silence_max_s=SILENCE_MAX_S, check=check)) as blocks:
             for block in blocks:
                 rest = memoryview(block)
                 while rest:

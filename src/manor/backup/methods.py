@@ -8,12 +8,13 @@ from pathlib import Path
 
 from manor.backup import dumps, redis
 from manor.backup.databases import find_other_engine, find_servers
-from manor.backup.dump_coverage import has_more_than_a_database
+from manor.backup.dump_coverage import has_more_than_a_database, has_tables
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
 from manor.backup.split_databases import outside_parts, without_fragments
 from manor.model.backup_status import UNSAFE
+from manor.volumes.dump_check import DumpCheck
 
 
 def is_excluded(target: Target) -> bool:
@@ -24,16 +25,24 @@ def captures(target: Target, work: Path) -> Iterator[Capture]:
     """Yield what one backup stores: a spare, if there is one, and then the capture that a restore uses.
 
     A declared `command` adds a dump to the files. It cannot replace them: even `pg_dumpall` leaves out `pg_hba.conf`.
+    If that dump turns out to be of the wrong database, the files follow it, so that a restore uses them.
     """
-    declared = dumps.by_declared_command(target)
+    check = DumpCheck()
+    declared = dumps.by_declared_command(target, check)
     if declared is None:
         yield capture_files(target, work)
     elif has_more_than_a_database(target):
         yield replace(declared, spare=True)
         yield capture_files(target, work)
     else:
-        yield from _spare_files(target, work)
+        had_tables = has_tables(target, target.path)
+        spares = _spare_files(target, work)
+        yield from spares
         yield declared
+        if had_tables and check.lacks_tables:
+            if not spares:
+                raise BackupFailed("method", "the dump has no tables; make the backup command dump the right database")
+            yield replace(spares[0], spare=False)
 
 
 def _spare_files(target: Target, work: Path) -> list[Capture]:

@@ -56,13 +56,15 @@ def capture(
     watch: Callable[[], None] | None = None,
     prepare: Callable[[], None] | None = None,
     silence_max_s: float = SILENCE_MAX_S,
+    check: DumpCheck | None = None,
 ) -> Generator[bytes, None, None]:
     """Yield a command's output. Raises CaptureFailed unless the command succeeds and its output is whole.
 
     The command starts at the first read, and is killed when the generator is closed.
     `watch` is called while the command is silent, and may raise. `prepare` runs in the child process.
+    Pass a new `check` to learn more about the output afterwards.
     """
-    check = DumpCheck()
+    check = check or DumpCheck()
     errors = bytearray()
     pipe = subprocess.PIPE  # never the backup's own file, to which a container could write later
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, preexec_fn=prepare) as child:

@@ -22,6 +22,7 @@ _EDGE_BYTES: Final = 4096  # of the start and the end of the content
 _TITLE_WITHIN_BYTES: Final = 200
 _EMPTY_ZSTD: Final = re.compile(rb"\x28\xb5\x2f\xfd..\x01\0\0(....)?", re.DOTALL)
 _WAIT_FOR_LOCKS: Final = "if it was locked, add `-cmd '.timeout 60000'` to the command"
+_TABLE_OR_ROWS: Final = re.compile(rb"TABLE|COPY|INSERT|REPLACE")
 _TEXT: Final = bytes(range(32, 127)) + b"\t\r\n"
 
 
@@ -77,6 +78,12 @@ class DumpCheck:
             binary_end = binary_end.rstrip(_TEXT)
         if self._unclosed or not binary_end.endswith(_end_marker(self._head)):
             raise IncompleteDump("the dump is cut short, so its command has failed")
+
+    @property
+    def lacks_tables(self) -> bool:
+        """Return whether a finished SQL dump is known to be of an empty database. Such a dump is very short."""
+        is_sql = bool(_sql_comments(self._head)) or is_postgres_archive(self._head)
+        return is_sql and len(self._head) < _EDGE_BYTES and _TABLE_OR_ROWS.search(self._head) is None
 
     def _read(self, content: bytes) -> None:
         self._head += content[: _EDGE_BYTES - len(self._head)]
