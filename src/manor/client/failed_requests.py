@@ -19,7 +19,7 @@ _NODES: Final = "/v1/nodes?brief=1"
 _REPORTED_WITHIN_S: Final = 3.0  # nginx buffers its log, and each node reports its counts once a second
 _REASONS: Final[Mapping[str, str]] = {
     Cause.REFUSED: "found no ready instance",
-    Cause.CLOSED: "lost the connection to their instance, which crashed or outlasted `stop_grace_period`",
+    Cause.CLOSED: "were cut off as their instance crashed or stopped (`stop_grace_period` gives long ones more time)",
     Cause.TIMEOUT: "got no response in time",
     Cause.PAUSE_EXPIRED: "waited for a new instance until `update.max-wait` ran out",
     Cause.PAUSE_FULL: "found too many others waiting for a new instance",

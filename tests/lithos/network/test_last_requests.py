@@ -80,3 +80,26 @@ def test_a_request_gets_30_s_and_a_stream_2_s(monkeypatch, is_stream, age_s, is_
     record = SimpleNamespace(closed_at=None, kill_timeout=10)
     _, requests = LastRequests(record, Drain(since=0, request_ports=(80,))).survey((), overlaps=True)
     assert bool(requests) == is_awaited_now
+
+
+@pytest.mark.parametrize(
+    ("age_s", "seen", "holds_up_the_drain"),
+    [
+        pytest.param(8, connection(0.1, 8, bytes_received=800_000), True, id="upload"),
+        pytest.param(8, connection(8, 0.1, bytes_sent=800_000), True, id="download"),
+        pytest.param(1, connection(1, 0.1, bytes_sent=800_000), False, id="short response"),
+        pytest.param(4, connection(2, 2, bytes_sent=800_000, bytes_received=900), False, id="session"),
+        pytest.param(8, connection(8, 7, bytes_sent=800_000), False, id="idle after a response"),
+        pytest.param(8, connection(8, 8), False, id="long poll"),
+    ],
+)
+def test_a_transfer_that_begins_during_a_drain_is_awaited(monkeypatch, age_s, seen, holds_up_the_drain):
+    listings = iter([[], [connection(0, 0, id=bytes(48))], [seen._replace(id=bytes(48))], []])
+    monkeypatch.setattr(LastRequests, "_connections", lambda _: next(listings))
+    last_requests = LastRequests(SimpleNamespace(closed_at=None, kill_timeout=10), Drain(since=0, request_ports=(80,)))
+    found = []
+    for now in (20, 20 + age_s, 40):
+        monkeypatch.setattr(process, "boottime", lambda now=now: now)
+        last_requests.survey((), overlaps=False)
+        found.append(last_requests.has_late_transfer)
+    assert found == [False, holds_up_the_drain, False]

@@ -161,6 +161,30 @@ def test_requests_finish_that_take_longer_than_the_grace_period(lan, overlap):
     wait_until(site.has_had_stop_signal, site.node.machine.describe)
 
 
+def test_a_download_that_begins_during_the_drain_of_a_paused_service_finishes(lan):
+    site = Site(lan, "server")
+
+    def keeps_running_for(seconds):
+        until = time.monotonic() + seconds
+        wait_until(lambda: site.has_had_stop_signal() or time.monotonic() > until)
+        return not site.has_had_stop_signal()
+
+    with site.ingress.network.socket() as earlier:
+        earlier.connect(("127.0.0.1", 80))
+        earlier.sendall(b"GET /download HTTP/1.0\r\nHost: shop.test\r\n\r\n")
+        wait_until(lambda: site.server.begun)
+        site.server.begun.clear()
+        site.retire(overlap=False)
+        wait_until(lambda: site.node.machine.states()["shop/web_1.0"] == "stopping")
+        assert keeps_running_for(2)
+        (later,) = site.visit(["/download"])
+        assert keeps_running_for(6)
+    assert keeps_running_for(4)
+    site.server.finish.set()
+    assert later.result(PATIENCE_S).endswith(b"the end")
+    wait_until(site.has_had_stop_signal, site.node.machine.describe)
+
+
 def test_after_its_time_a_download_goes_on_and_a_trickle_is_a_stream(lan, monkeypatch):
     monkeypatch.setattr(policies, "REQUESTS_WITHIN_S", 2.0)
     site = Site(lan, "server")

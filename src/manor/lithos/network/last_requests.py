@@ -28,7 +28,7 @@ _STALLED_S: Final = 10.0
 
 
 class Traffic(NamedTuple):
-    """A connection, and the bytes that it has moved in the `drained_s` since the drain began."""
+    """A connection, and the bytes that it has moved in the `drained_s` since the drain first saw it."""
 
     connection: TcpSocket
     drained_s: float
@@ -54,6 +54,11 @@ class Traffic(NamedTuple):
         """Return whether it is a download or upload that makes progress."""
         is_fast = self.sent + self.received >= _TRANSFER_BYTES_PER_S * self.drained_s and self.silent_s < _STALLED_S
         return not self.is_reused and (is_fast or self.connection.bytes_unsent > 0)
+
+    @property
+    def is_long_transfer(self) -> bool:
+        """Return whether it is a transfer that has gone one way for longer than a reused connection would."""
+        return self.drained_s > QUIET_S and self.is_moving and self.is_transfer and not (self.sent and self.received)
 
 
 def is_in_progress(traffic: Traffic, *, is_http: bool, overlaps: bool) -> bool:
@@ -102,7 +107,9 @@ class LastRequests:
         self._drain = drain
         self._files = files
         self._first: dict[bytes, TcpSocket] = {}
+        self._later: dict[bytes, tuple[float, TcpSocket]] = {}  # when and how the others were first seen
         self._trickling: set[bytes] = set()
+        self.has_late_transfer = False
         if record.closed_at is None:
             with contextlib.suppress(OSError):
                 self._first = {connection.id: connection for connection in self._connections()}
@@ -110,22 +117,29 @@ class LastRequests:
     def survey(self, containers: Collection[str], *, overlaps: bool) -> tuple[set[Connection], set[Connection]]:
         """Return the open connections other than streams, and those of them that `drain-delay` is too short for.
 
+        A paused service's instance still takes connections. `has_late_transfer` says whether one is a long transfer.
+
         Args:
             containers: the addresses of clients that are not the ingress.
         """
-        drained_s = process.boottime() - self._drain.since
-        has_time = drained_s < requests_within_s(self._record, self._drain)
+        now = process.boottime()
+        has_time = now - self._drain.since < requests_within_s(self._record, self._drain)
+        self.has_late_transfer = False
         try:
             connections = self._without_streams()
         except OSError:  # the container has exited, or the kernel has no sock_diag
             listed = open_connections(self._record, self._drain)
             return listed, {found for found in listed if has_time and found.port in self._drain.request_ports}
+        late = (connection for connection in connections if connection.id not in self._first)
+        self._later = {connection.id: self._later.get(connection.id, (now, connection)) for connection in late}
         requests = []
         for connection in connections:
-            traffic = self._traffic(connection, drained_s)
+            traffic = self._traffic(connection, now)
             is_http = connection.port in self._drain.request_ports and str(connection.peer) not in containers
             if not is_in_progress(traffic, is_http=is_http, overlaps=overlaps):
                 continue
+            if connection.id in self._later and traffic.is_long_transfer:
+                self.has_late_transfer = True
             if has_time or traffic.is_transfer:
                 requests.append(connection)
                 self._trickling.discard(connection.id)
@@ -163,11 +177,11 @@ class LastRequests:
                         count += 1
         return count
 
-    def _traffic(self, connection: TcpSocket, drained_s: float) -> Traffic:
-        first = self._first.get(connection.id) or connection._replace(bytes_sent=0, bytes_received=0)
+    def _traffic(self, connection: TcpSocket, now: float) -> Traffic:
+        seen_at, first = self._later.get(connection.id) or (self._drain.since, self._first[connection.id])
         sent = connection.bytes_sent - first.bytes_sent
         received = connection.bytes_received - first.bytes_received
-        return Traffic(connection, drained_s, sent, received)
+        return Traffic(connection, now - seen_at, sent, received)
 
     def _streams(self) -> dict[str, Stream]:
         return {} if self._files is None else read_streams(self._files)

@@ -120,6 +120,7 @@ class NetworkWatcher:
                 containers = self._routes.container_addresses
                 connections, requests = await asyncio.to_thread(last_requests.survey, containers, overlaps=overlaps)
                 has_drained = progress.has_ended(connections, process.boottime(), requests)
+                has_drained = has_drained and not last_requests.has_late_transfer
                 service = self._routes.service_of.get(record.name)  # a pause may have begun meanwhile
             if service is None or service.pause is None:
                 if has_drained:
