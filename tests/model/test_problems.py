@@ -264,6 +264,25 @@ def test_a_worse_release_is_a_problem_until_it_is_rolled_back():
     assert world.look() == []
 
 
+@pytest.mark.parametrize(
+    ("outcome", "refused", "version", "is_problem"),
+    [
+        ("watching", 20, "v2", True),
+        ("inconclusive", 100, "v2", True),
+        ("inconclusive", 80, "v2", False),
+        ("inconclusive", 100, "v1", False),
+    ],
+)
+def test_a_release_that_refuses_everybody_is_a_problem_while_it_does(outcome, refused, version, is_problem):
+    world = World()
+    world.judge()
+    world.state["site"]["watch"]["verdict"].update(outcome=outcome, refuses=True, service="web")
+    world.site["version"] = version
+    world.serve("sparse", ok=100)
+    world.usage.add("sparse_refusals", [({"role": "site", "daemon": "web"}, refused)], [])
+    assert world.look() == ["requests_failing"] * is_problem
+
+
 def test_a_daemon_that_waits_for_a_volume_gets_advice_on_the_volume():
     world = World()
     wait = {"cause": "node_dead", "volume": "site/data", "node": "n2", "stale": ["n3"]}

@@ -81,14 +81,15 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     since: int
     until: int | None = None  # when the watch ended or will end; None while the update runs
     reason: str | None = None  # for the outcome; while watching, why nothing is being counted
-    service: str | None = None  # the one that is worse
+    service: str | None = None  # the one that is worse, or refuses
     fallback: str | None = None  # the release to roll back to, if this one is worse
     kept_because: str | None = None  # why a worse release was not rolled back
     evidence: list[Evidence] = []
     hangs: bool = False  # it is inconclusive because clearly more clients gave up waiting
-    refuses: bool = False  # it is inconclusive because a service in use now gives only 4xx responses
+    refuses: bool = False  # a service in use has given only 4xx responses since; that ends as inconclusive
     unmeasured: bool = False  # it is inconclusive because metrics were missing
     only_reports: bool = False  # if it turns out worse, the rollback is left to an operator
+    only_reports_because: str | None = None
 
 
 def has_higher_share(old: Counts, new: Counts, exposure: float = 1.0) -> bool:

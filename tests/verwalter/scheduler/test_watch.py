@@ -445,6 +445,19 @@ def test_a_release_that_only_refuses_is_reported(before, after, outcome, refuses
     assert ("with a 4xx status" in (shop.verdict.reason or "")) == (outcome == "inconclusive")
 
 
+def test_refusals_are_known_during_the_watch_until_a_request_is_served():
+    shop = WatchedProject()
+    shop.web_outcomes = repeat(VISITS)
+    shop.run(14)
+    shop.deploy("v2", "web")
+    shop.web_outcomes = chain([VISITS] * 4, repeat(REFUSALS))
+    shop.run(60)
+    assert (shop.verdict.outcome, shop.verdict.refuses, shop.verdict.service) == ("watching", True, "web")
+    shop.web_outcomes = repeat(VISITS)
+    shop.run(10)
+    assert (shop.verdict.outcome, shop.verdict.refuses, shop.verdict.service) == ("watching", False, None)
+
+
 def hang(document):
     for samples in document["metrics"].values():
         for sample in samples:

@@ -971,6 +971,7 @@ export type Verdict = {
   refuses?: boolean
   unmeasured?: boolean
   only_reports?: boolean
+  only_reports_because?: string | null
 }
 
 export type VolumeInfo = {

@@ -45,7 +45,8 @@ class NotWorse(msgspec.Struct, frozen=True):
             return Done([])
         if verdict.outcome == "watching" and verdict.only_reports:
             advice = f"if it fails, `manor rollback -p {self.project}` returns to the release before"
-            return Done([f"{self.project}: do not count on an automatic rollback of {self.version}; {advice}"])
+            cause = f", because {visible(verdict.only_reports_because)}" if verdict.only_reports_because else ""
+            return Done([f"{self.project}: do not count on an automatic rollback of {self.version}{cause}; {advice}"])
         if verdict.outcome == "watching":
             return Done([])
         return _conclude(self.project, verdict, [])

@@ -15,6 +15,7 @@ from manor.model.responses import InstanceInfo, Kind, Problem, RoleInfo
 _FAILURES_MIN: Final = 10
 _SHARE_WARNING: Final = 0.05
 _SHARE_CRITICAL: Final = 0.25
+_SHARE_ALL: Final = 0.95  # the results of two queries differ slightly
 
 
 class _Symptom(NamedTuple):
@@ -23,6 +24,7 @@ class _Symptom(NamedTuple):
 
 
 _HANG: Final = _Symptom("hangs: it accepts requests, but does not respond", is_critical=True)
+_REFUSAL: Final = _Symptom("has refused every request with a 4xx status since the last release", is_critical=True)
 
 
 def check_traffic(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -63,9 +65,9 @@ def _worse_release(
 
 def _find_symptoms(snapshot: HealthSnapshot) -> dict[tuple[str, str], _Symptom]:
     """Return the symptom of each service that hangs or fails many requests, by role and daemon."""
-    symptoms = {}
     earlier = _outcomes(snapshot, "earlier_requests")
     sparse = _outcomes(snapshot, "sparse_requests")
+    symptoms = dict.fromkeys(_refusing_services(snapshot, sparse), _REFUSAL)
     for (name, daemon), latest in _outcomes(snapshot, "latest_requests").items():
         hangs = latest[HUNG] + latest[STALLED] > 0
         symptom = _HANG if hangs else _find_server_errors(latest, earlier[name, daemon], sparse[name, daemon])
@@ -81,6 +83,21 @@ def _find_symptoms(snapshot: HealthSnapshot) -> dict[tuple[str, str], _Symptom]:
             continue
         symptoms[name, daemon] = symptom
     return symptoms
+
+
+def _refusing_services(
+    snapshot: HealthSnapshot, sparse: Mapping[tuple[str, str], Counter[str]]
+) -> Iterator[tuple[str, str]]:
+    """Yield the services that the watch saw turn from serving to refusing. After the watch, recent requests decide."""
+    refusals = _outcomes(snapshot, "sparse_refusals")
+    for name, role in snapshot.roles.items():
+        verdict = role.verdict
+        if verdict is None or not verdict.refuses or verdict.service is None or verdict.version != role.version:
+            continue
+        key = name, verdict.service
+        goes_on = refusals[key].total() >= max(_FAILURES_MIN, _SHARE_ALL * sparse[key].total())
+        if verdict.outcome == "watching" or goes_on:
+            yield key
 
 
 def _failing_requests(snapshot: HealthSnapshot, name: str, daemon: str, symptom: _Symptom) -> Problem:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from manor.model.ingress.outcomes import METRIC
+from manor.model.ingress.outcomes import METRIC, REFUSALS_METRIC
 
 _WRITABLE: Final = 'node_filesystem_readonly{fstype!~"tmpfs|ramfs"} == 0'
 # As in df, reserved blocks are neither used nor available.
@@ -24,6 +24,7 @@ QUERIES: Final = {
     "clock": "node_time_seconds",
     "latest_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[15s]))",
     "sparse_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[3m]))",
+    "sparse_refusals": f'sum by (role, daemon) (increase({REFUSALS_METRIC}{{sandbox=""}}[3m]))',
     "earlier_requests": f"sum by (role, daemon, outcome) (increase({_REQUESTS}[1m] offset {EARLIER_OFFSET_S}s))",
 }
 

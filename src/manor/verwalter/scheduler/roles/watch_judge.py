@@ -41,8 +41,8 @@ class _Measurement(NamedTuple):
     since_suspicion: Mapping[str, Counts] = {}
     after_update: Mapping[str, Counts] = {}
 
-    # A service in use now gives only 4xx responses. A new login does that too, so it rolls nothing back.
-    refuses: bool = False
+    # A service in use that now gives only 4xx responses. A new login does that too, so it rolls nothing back.
+    refusing: str | None = None
 
 
 class _Finding(NamedTuple):
@@ -58,7 +58,8 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
         return
     watch.changed_behind = _changed_behind(role, watch)
     risk = watch_policy.expected_risk(watch.fallback.risk, assess_last(role, watch.fallback.version))
-    watch.verdict = replace(watch.verdict, only_reports=_why_only_reported(role, watch, risk) is not None)
+    obstacle = _why_only_reported(role, watch, risk)
+    watch.verdict = replace(watch.verdict, only_reports=obstacle is not None, only_reports_because=obstacle)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(role, watch.baseline)
     reachable = watch_pauses.reachable_roles(role, roles)
@@ -71,6 +72,8 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if evidence and (finding := _confirmed_finding(role, watch, measured)):
         _react(role, watch, finding, evidence)
         return
+    if evidence and _is_warm(role, watch_queries.after_update_ts(watch)):
+        _note_refusals(watch, measured)
     if evidence and role.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
         watch.verdict = replace(watch.verdict, evidence=_shown(evidence))
         watch.noted_ts = role.now
@@ -130,8 +133,12 @@ def _measure(role: RoleRound, watch: Watch) -> _Measurement:
         evidence=[Evidence(service=daemon, old=old.get(daemon, Counts()), new=new[daemon]) for daemon in affected],
         since_suspicion=since_suspicion,
         after_update=after_update,
-        refuses=any(after_update[daemon].refusals >= rule.ERRORS_MIN for daemon in stopped),
+        refusing=min((daemon for daemon in stopped if after_update[daemon].refusals >= rule.ERRORS_MIN), default=None),
     )
+
+
+def _note_refusals(watch: Watch, measured: _Measurement) -> None:
+    watch.verdict = replace(watch.verdict, refuses=measured.refusing is not None, service=measured.refusing)
 
 
 def _is_warm(role: RoleRound, since: int | None) -> bool:
@@ -315,7 +322,8 @@ def _end_if_due(role: RoleRound, watch: Watch, measured: _Measurement) -> None:
         return
     doubt = _find_doubt(role, watch, measured)
     hangs = any(map(rule.has_more_abandoned, evidence))
-    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs, refuses=measured.refuses)
+    watch.verdict = replace(watch.verdict, unmeasured=is_unmeasured, hangs=hangs)
+    _note_refusals(watch, measured)
     conclude(role, watch, "inconclusive" if doubt else "passed", doubt, evidence)
 
 
