@@ -213,9 +213,18 @@ def shared_networks(service: Service) -> list[str]:
             name = network["name"]
             shared.append(name)
             service.require_allowance(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
+            _warn_of_dotted_aliases(service, key)
         for option in network.keys() - {"name", "external", "attachable", "internal"}:
             is_set = not network[option] if option == "enable_ipv4" else network[option]
             if is_set and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
                 warning = f"`{option}` is ignored; manor assigns the IPv4 addresses, so use the services' names"
                 service.diagnostics.warn(project.at("networks", key, option), warning)
     return shared
+
+
+def _warn_of_dotted_aliases(service: Service, network: str) -> None:
+    for alias in service.spec.networks[network].aliases:
+        if "." in alias:
+            problem = f"other projects cannot resolve `{alias}`, since a name with a dot could hide a public one"
+            remedy = f"use an alias without a dot, or `{service.name}.{service.project.name}`"
+            service.warn(("networks", network, "aliases"), f"{problem}; {remedy}")

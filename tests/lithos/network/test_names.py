@@ -5,11 +5,12 @@ import struct
 
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network import dns
+from manor.lithos.network.access import plan_instance_names
 from manor.lithos.network.host_firewall import wanted_rules
 from manor.lithos.network.links import overlay_candidates
 from manor.lithos.network.name_service import split_resolv_conf
-from manor.lithos.network.routing import visible_names
-from manor.model.network.service_map import Service, ServiceMap
+from manor.lithos.network.routing import Pool, Routes, virtual_ip, visible_names
+from manor.model.network.service_map import Backend, Service, ServiceMap
 
 
 def query(name, record_type=1):
@@ -73,3 +74,13 @@ def test_firewall_rules_are_wanted_only_where_packets_would_be_dropped():
         "ufw-after-input -i lr-+",
         "ufw-after-input -p udp -m udp --dport 61001",
     ]
+
+
+def test_an_instance_has_dockers_name_even_with_a_dot_but_no_public_one():
+    backend = Backend(names={"example.com": "10.216.0.2", "shop-api.v2-2": "10.216.0.2"})
+    service = Service(sandbox="shop", number=1, ports={}, networks=("own",), backends={"a": backend})
+    address = virtual_ip(MasterConfig(), service)
+    routes = Routes(None, [], [])
+    routes.pools[address] = Pool(targets=[], is_starting=False, addresses=["10.216.0.2"])
+    names = plan_instance_names(MasterConfig(), ServiceMap(version=1, services={"shop/api.v2": service}), routes)
+    assert names == {address: {"shop-api.v2-1": [address], "shop-api.v2-2": ["10.216.0.2"]}}

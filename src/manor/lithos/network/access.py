@@ -13,8 +13,8 @@ from manor.lithos.network.dns import Zone
 from manor.lithos.network.routing import Routes, virtual_ip
 from manor.model.network.service_map import Backend, ServiceMap, container_name
 
-# Without a dot, so that an instance cannot take over a public name.
-_INSTANCE_NAME: Final = re.compile(r"(?ai)(?!localhost\Z)[\w-]{1,63}")
+# An instance must not take over a public name. So its name has no dot, or ends in a number as no top-level domain does.
+_INSTANCE_NAME: Final = re.compile(r"(?ai)(?!localhost\Z)[\w-]{1,63}|([\w-]{1,63}\.){1,3}[\w-]{1,58}-\d{1,4}")
 
 InstanceNames = dict[str, list[str]]  # a name has no address while its instance is down
 
