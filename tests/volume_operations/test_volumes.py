@@ -378,19 +378,35 @@ def test_a_compressed_file_is_loaded_only_if_it_is_an_archive(tmp_path, content)
     assert bool(uploads) == (content == bytes(10240))  # an archive without files
 
 
-@pytest.mark.parametrize(("command", "cause"), [("false", "failed"), ("true", "is empty"), ("gzip", "is empty")])
-def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, command, cause):
+def save_by_command(command, file):
+    """Return what the command says, and the actions that it sends."""
+    said, actions = [], []
     pins = {KEY: {"host": "n1", "ts": 1}}
-    role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": [command]}}}
+    role = {"sandbox": "site", "backup_commands": {"data": {"node": "n1", "instance": "db-a.0", "command": command}}}
     transfer = SimpleNamespace(
         schedule=lambda: Schedule({"roles": {"site": role}, "state": {"_cluster": {"volumes": pins}}}),
         agent=SimpleNamespace(get=decoding(lambda _: {})),
-        remote=lambda _: SimpleNamespace(command=lambda _: [command]),
+        remote=lambda _: SimpleNamespace(command=lambda _: command),
         watch=lambda *_: None,
+        say=said.append,
+        apply=actions.append,
     )
+    Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=file))
+    return "\n".join(said), actions
+
+
+@pytest.mark.parametrize(("command", "cause"), [("false", "failed"), ("true", "is empty"), ("gzip", "is empty")])
+def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, command, cause):
     with pytest.raises(ManorError, match=f"nothing was saved.*{cause}"):
-        Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=tmp_path / "dump"))
+        save_by_command([command], tmp_path / "dump")
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize(("statement", "is_copy"), [("CREATE TABLE t ();", True), ("SET row_security = off;", False)])
+def test_a_dump_without_tables_does_not_count_as_a_copy(tmp_path, statement, is_copy):
+    dump = f"--\n-- PostgreSQL database dump\n{statement}\n-- PostgreSQL database dump complete"
+    said, actions = save_by_command(["echo", dump], tmp_path / "dump")
+    assert (bool(actions), "has no tables" in said) == (is_copy, not is_copy)
 
 
 @pytest.mark.parametrize(("staged", "shown"), [("", "nothing"), ("data/rows", "'data'"), ("rows", "")])

@@ -26,6 +26,7 @@ from manor.volume_operations.lookup import fetch_inventory, find_volume, live_no
 from manor.volume_operations.node_streams import Watch, write_locally
 from manor.volume_operations.verify import warn_unless_ready, working_services
 from manor.volumes.capture import CaptureFailed, capture, dump_arguments
+from manor.volumes.dump_check import DumpCheck
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 
@@ -55,12 +56,13 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
         source = _live_source(access, inventory, volume, archive=request.archive)
     path = request.file or Path(f"{volume.name}/{source.file_name}".replace("/", "-"))
     stopped = []
+    check = DumpCheck()
     try:
         with _new_file(path) as output:
             if request.last_backup:
-                _download(access, source, output)
+                _download(access, source, output, check)
             elif source.command:
-                _download(access, source, output, access.watch(volume.name, source.node))
+                _download(access, source, output, check, access.watch(volume.name, source.node))
             else:
                 stopped = working_services(access, volume)
                 write_archive(access, volume.name, source.node, output)
@@ -70,7 +72,10 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
         warn_unless_ready(access, stopped)
         raise ManorError(f"nothing was saved: {error}") from error
     changes.made(str(path), f"{path} is saved")
-    if not request.last_backup:
+    if check.lacks_tables:
+        remedy = "check which database the backup command dumps, or save the files with --archive"
+        access.say(f"warning: {path} has no tables, so it does not count as a copy of {volume.name}; {remedy}")
+    elif not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record
             access.apply(NoteVolumeSave(volume=volume.name, place=place, size=str(path.stat().st_size)))
@@ -99,9 +104,11 @@ def _live_source(access: VolumeAccess, inventory: Inventory, volume: VolumeInfo,
     return _Source(live_node(inventory, volume), [], f"{now}.tar.gz")
 
 
-def _download(access: VolumeAccess, source: _Source, output: IO[bytes], watch: Watch | None = None) -> None:
+def _download(
+    access: VolumeAccess, source: _Source, output: IO[bytes], check: DumpCheck, watch: Watch | None = None
+) -> None:
     command = access.remote(source.node).command(shlex.join(source.command))
-    with contextlib.closing(capture(command, watch=watch)) as chunks:
+    with contextlib.closing(capture(command, watch=watch, check=check)) as chunks:
         write_locally(chunks, output)
 
 
