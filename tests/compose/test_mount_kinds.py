@@ -131,7 +131,7 @@ def test_each_guess_is_printed_until_it_is_recorded(project):
     assert writable.startswith("shop: site is files")
     assert "unencrypted" in plain and plain.endswith(": certs")
     assert encrypted.endswith("encrypted because of their names: tls.key")
-    assert "data is data, because it is missing" in first.warnings
+    assert "data is treated as data, because it is missing" in first.warnings
     second = project(services, **after(first, is_written=False))
     assert (guesses(second), second.warnings) == ([], "")
 

@@ -234,7 +234,7 @@ def test_a_read_only_directory_beside_the_projects_data_is_data_too(project, hom
     later = project({"a": [f"{home}/transcripts:/transcripts"]}).config("a").volumes["/transcripts"]
     volume = compiled.config("a").volumes["/transcripts"]
     assert (volume.name, volume.read_only) == (later.name, True)
-    assert "transcripts is data" in compiled.warnings
+    assert "transcripts is treated as data" in compiled.warnings
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,7 @@ class Binds:
         if sign and self._sources.is_guessed(owner) and owner.path.is_relative_to(self._root):
             cause = f", because {sign}"
             remedy += f"; to ship its files instead, write {setting_for(FILES, source)}"
-        self._service.warn(key, f"{shown_path(source.path)} is data{cause}: {fate}; {remedy}")
+        self._service.warn(key, f"{shown_path(source.path)} is treated as data{cause}: {fate}; {remedy}")
 
     @staticmethod
     def _is_apart(source: Source) -> bool:

@@ -237,7 +237,7 @@ def _describe(volume: _Volume) -> Continuity:
 
 def _log_changes(key: str, before: Continuity | None, after: Continuity) -> None:
     if after.obstacle and (before is None or before.obstacle != after.obstacle):
-        print(f"<4>{key} is not backed up as it is written: {after.obstacle}", file=sys.stderr, flush=True)
+        print(f"<4>{key} is not backed up with each write: {after.obstacle}", file=sys.stderr, flush=True)
     if after.failure is not None and (before is None or before.failure != after.failure):
         print(f"<3>{key}: the continuous backup is interrupted: {after.failure.text}", file=sys.stderr, flush=True)
 

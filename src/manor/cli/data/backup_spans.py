@@ -56,7 +56,7 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
         if span.cluster == cluster:
             covered_until = max(until, covered_until or 0)
     if continuity is not None and continuity.obstacle:
-        yield f"  {key}  is not backed up as it is written: {continuity.obstacle}"
+        yield f"  {key}  is not backed up with each write: {continuity.obstacle}"
     elif not own:
         yield f"  {key}  none yet; its first continuous backup is to come"
 
