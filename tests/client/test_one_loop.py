@@ -20,7 +20,6 @@ MAY_SLEEP = {
     "local.py": "follows the output of a project on this machine",
     "resource_limits.py": "waits for the kernel of this machine",
     "node_store.py": "runs on a node, and waits for its daemons",
-    "uninstall.py": "runs on a node, and waits for its containers",
 }
 
 
