@@ -50,6 +50,7 @@ def test_which_kinds_of_connections_are_awaited(closed_s, seen, awaited):
         pytest.param(connection(21, 1), 20_000, 0, "ingress overlap pause", True, id="download"),
         pytest.param(connection(21, 21, bytes_unsent=9), 0, 0, "ingress overlap pause", True, id="slow reader"),
         pytest.param(connection(1, 21), 0, 20_000, "ingress overlap pause", True, id="upload"),
+        pytest.param(connection(1, 19), 900, 20_000, "ingress overlap pause", True, id="upload after a page"),
     ],
 )
 def test_which_connections_a_drain_awaits(seen, sent, received, awaited, is_transfer):
@@ -87,6 +88,8 @@ def test_a_request_gets_30_s_and_a_stream_2_s(monkeypatch, is_stream, age_s, is_
     [
         pytest.param(8, connection(0.1, 8, bytes_received=800_000), True, id="upload"),
         pytest.param(8, connection(8, 0.1, bytes_sent=800_000), True, id="download"),
+        pytest.param(8, connection(0.1, 7, bytes_sent=900, bytes_received=800_000), True, id="upload after a page"),
+        pytest.param(8, connection(7, 0.1, bytes_sent=800_000, bytes_received=900), True, id="download after a page"),
         pytest.param(1, connection(1, 0.1, bytes_sent=800_000), False, id="short response"),
         pytest.param(4, connection(2, 2, bytes_sent=800_000, bytes_received=900), False, id="session"),
         pytest.param(8, connection(8, 7, bytes_sent=800_000), False, id="idle after a response"),

@@ -38,7 +38,12 @@ class Traffic(NamedTuple):
     @property
     def is_reused(self) -> bool:
         """Return whether both sides keep talking, as in a database session."""
-        return self.sent > 0 and self.connection.received_age_s < self.drained_s - QUIET_S
+        return self.sent > 0 and self.one_way_s < self.drained_s - QUIET_S
+
+    @property
+    def one_way_s(self) -> float:
+        """Return for how long at least one side has been silent."""
+        return max(self.connection.sent_age_s, self.connection.received_age_s)
 
     @property
     def silent_s(self) -> float:
@@ -58,7 +63,7 @@ class Traffic(NamedTuple):
     @property
     def is_long_transfer(self) -> bool:
         """Return whether it is a transfer that has gone one way for longer than a reused connection would."""
-        return self.drained_s > QUIET_S and self.is_moving and self.is_transfer and not (self.sent and self.received)
+        return self.one_way_s > QUIET_S and self.is_moving and self.is_transfer
 
 
 def is_in_progress(traffic: Traffic, *, is_http: bool, overlaps: bool) -> bool:
