@@ -64,6 +64,12 @@ def test_a_url_that_shows_the_maintenance_page_comes_with_a_warning():
     assert printed({"a": node(in_maintenance=["shop/web", "blog/web"])}) == [warning, PORT, URL]
 
 
+def test_it_waits_a_while_for_the_ingress_to_learn_whether_the_service_speaks_https():
+    testing = {"a": node(undecided_schemes=["shop/web"])}
+    assert printed(testing, testing, testing, {"a": node(undecided_schemes=["blog/web"])}) == [PORT, URL]
+    assert printed(testing) == [PORT, URL]
+
+
 def test_it_waits_for_the_ingress_and_then_for_the_firewall_check():
     closed = [{"port": "8000/tcp", "cause": "a rule", "remedy": "open it"}]
     assert printed({"a": node(routes=0)}, {"a": node(checked=())}, {"a": node(closed=closed)}) == [

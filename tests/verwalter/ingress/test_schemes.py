@@ -131,6 +131,16 @@ def test_a_customary_port_is_detected_without_a_request_and_again_for_each_relea
             wait_until(lambda: ingress.request("shop.test") == (200, "plain"), tolerate=OSError)
 
 
+@pytest.mark.parametrize(("tls", "page"), [(True, "shop.test"), (False, "plain")])
+def test_the_first_request_is_served_once_the_scheme_is_decided(tls, page):
+    with Ingress() as ingress:
+        ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:8443"]}))
+        wait_until(lambda: ingress.status().undecided_schemes == ["shop/web"], tolerate=OSError)
+        with serving(ingress, 8443, tls=tls):
+            wait_until(lambda: not ingress.status().undecided_schemes)
+            assert ingress.request("shop.test") == (200, page)
+
+
 def test_another_port_is_detected_after_a_failed_request():
     with Ingress() as ingress, serving(ingress, 5001, tls=True):
         ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:5001"]}))

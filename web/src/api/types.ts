@@ -393,6 +393,7 @@ export type IngressStatus = {
   certificates?: number | null
   pages?: Record<string, number> | null
   failed_requests?: Record<string, Record<string, number>>
+  undecided_schemes?: Array<string>
 }
 
 export type Instance = {

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -25,6 +26,8 @@ from manor.model.names import name_nodes
 from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.schedule_parts import Schedule
+
+_SCHEME_KNOWN_WITHIN_S: Final = 10.0  # a stopped service is never tested
 
 
 class RouteReport(msgspec.Struct):
@@ -50,6 +53,7 @@ class _Survey(msgspec.Struct):
     unconfirmed: set[str] = set()
     too_old: set[str] = set()
     with_listeners: set[str] = set()  # the nodes that can list their instances' ports
+    testing: set[str] = set()  # the nodes that do not know yet whether a service speaks HTTPS
     warnings: list[str] = []
     is_schedule_behind: bool = False
 
@@ -65,6 +69,7 @@ class RoutesServed:
         self._survey: _Survey | None = None
         self._routing = RoutingApplied({route.service for route in routes})
         self._targets: TargetsOpen | None = None
+        self._opened_at: float | None = None
 
     def __call__(self, snapshot: ClusterSnapshot) -> Outcome[RouteReport]:
         if self._survey is None:
@@ -86,13 +91,19 @@ class RoutesServed:
         closed = self._targets(snapshot)
         if not isinstance(closed, Done):
             return closed
+        if self._opened_at is None:
+            self._opened_at = snapshot.now
+        if self._survey.testing and snapshot.now - self._opened_at < _SCHEME_KNOWN_WITHIN_S:
+            self._survey.testing = _nodes_testing_schemes(self._routes, snapshot.brief_nodes)
+            if self._survey.testing:
+                return Waiting("a test of whether the service speaks HTTPS", self._survey.testing)
         has_domains = any(route.domain for route in self._routes)
         certificates = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
         return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
 
 
 def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> _Survey:
-    survey = _Survey()
+    survey = _Survey(testing=_nodes_testing_schemes(routes, nodes))
     scheduled = schedule.routes
     granted = {(route.service, str(route)): route for route in scheduled}
     alive = {name: node.report for name, node in nodes.items() if node.state == "alive"}
@@ -119,6 +130,12 @@ def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, Nod
                     for name, report in reports.items()
                 }
     return survey
+
+
+def _nodes_testing_schemes(routes: Sequence[Route], nodes: Mapping[str, NodeInfo]) -> set[str]:
+    services = {route.service for route in routes}
+    ingresses = {name: node.report.ingress for name, node in nodes.items() if node.state == "alive" and node.report}
+    return {name for name, ingress in ingresses.items() if ingress and services.intersection(ingress.undecided_schemes)}
 
 
 def _maintenance_warnings(routes: Sequence[Route], reports: Iterable[NodeReport | None]) -> list[str]:

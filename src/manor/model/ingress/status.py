@@ -39,6 +39,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
     pages: dict[str, int] | None = None  # role -> `page_checksum` of its maintenance page; None from an older release
     failed_requests: FailureCounts = {}  # since the ingress started
+    undecided_schemes: list[str] = []  # the services whose port has yet to be tested for HTTPS
 
 
 def routes_digest(routes: Iterable[Route]) -> int:

@@ -161,6 +161,7 @@ def main() -> int:
                     certificates=certificates,
                     pages=pages,
                     failed_requests=failures.counts,
+                    undecided_schemes=schemes.undecided,
                 )
                 write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))

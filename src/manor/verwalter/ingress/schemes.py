@@ -43,6 +43,7 @@ class _Port(msgspec.Struct):
     is_tls: bool
     has_served: bool = False
     has_failed: bool = False
+    has_declined: bool = False  # a handshake
     test_at: float = 0.0
     backoff_s: float = 0.5
 
@@ -57,6 +58,7 @@ class _Port(msgspec.Struct):
         except OSError:
             self.test_at = 0.0
             return
+        self.has_declined = response not in _TLS_RECORDS
         if response:
             self.is_tls = response in _TLS_RECORDS
         else:
@@ -71,6 +73,7 @@ class SchemeDetector:
         self._file = directory / _FILE
         self._ports: dict[str, dict[int, _Port]] = {}
         self._tls: set[_Target] = set()
+        self.undecided: list[str] = []  # the services that may need HTTPS, which the last completed plan lacks
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._tls = msgspec.json.decode(self._file.read_bytes(), type=set[_Target])
 
@@ -90,6 +93,7 @@ class SchemeDetector:
                 route = replace(route, scheme="https" if is_tls else None)
             routes.append(route)
         self._ports = ports
+        self.undecided = self._find_undecided()
         return replace(plan, routes=routes)
 
     def record(self, request: LoggedRequest) -> None:
@@ -98,7 +102,7 @@ class SchemeDetector:
             port.has_failed |= request.status in _MISMATCH_STATUSES
 
     def poll(self) -> bool:
-        """Start the tests that are due. Returns whether a scheme has changed."""
+        """Start the tests that are due. Returns whether a scheme has changed, or has become known."""
         ports = {(service, number): port for service, own in self._ports.items() for number, port in own.items()}
         for port in ports.values():
             if port.is_likely_tls and time.monotonic() >= port.test_at:
@@ -109,11 +113,19 @@ class SchemeDetector:
                     port.test_at = 0.0
         tls = {target for target, port in ports.items() if port.is_tls}
         if tls == self._tls:
-            return False
+            return self._find_undecided() != self.undecided
         self._tls = tls
         with contextlib.suppress(OSError):
             write_whole(self._file, msgspec.json.encode(tls))
         return True
+
+    def _find_undecided(self) -> list[str]:
+        return [
+            service
+            for service, ports in self._ports.items()
+            for number, port in ports.items()
+            if number in _CUSTOMARY_PORTS and (service, number) not in self._tls and not port.has_declined
+        ]
 
 
 def upstream_context() -> ssl.SSLContext:
