@@ -161,16 +161,13 @@ class IngressPublisher:
             is_settled, serving = await asyncio.to_thread(self._publish, self._with_certificates(plan))
         except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
-        return IngressStatus(
+        return msgspec.structs.replace(
+            serving,
             routes=digest if is_settled else None,
             options=options_digest(schedule.routes),
             balancing=balancing_digest(schedule.routes),
             faults=refused + serving.faults,
             is_enabled=self._has_label(),
-            is_reloaded=serving.is_reloaded,
-            in_maintenance=serving.in_maintenance,
-            pages=serving.pages,
-            failed_requests=serving.failed_requests,
             certificates=None if serving.certificates is None else scheduled.certificates_digest,
         )
 
