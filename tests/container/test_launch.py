@@ -233,7 +233,9 @@ def test_signals_from_outside_reach_the_program_and_those_from_inside_stay(conta
     started = containers.start(containers.plan("/bin/sh", "-c", script))
     wait_until(lambda: containers.output.read_text() == "up\n")
     status = Path(f"/proc/{started.pid}/status")
-    wait_until(lambda: f"ShdPnd:\t{0:016x}" in status.read_text())  # else those from outside would be lost in them
+    wait_until(
+        lambda: f"ShdPnd:\t{0:016x}" in status.read_text(), tolerate=FileNotFoundError
+    )  # else those from outside would be lost in them
     signal.pidfd_send_signal(started.pidfd, signal.SIGUSR1)
     wait_until(lambda: containers.output.read_text() == "up\none\n")
     signal.pidfd_send_signal(started.pidfd, signal.SIGTERM)
@@ -314,7 +316,10 @@ def test_init_starts_the_program_again_and_keeps_its_state(containers: Container
         wait_until(lambda count=count: containers.output.read_text() == "up\n" * count)
         wait_until(lambda: process.children(started.pid))
         os.kill(process.children(started.pid)[0], signal.SIGKILL)
-        wait_until(lambda count=count: (tmp_path / "life").read_text().split()[:2] == [str(count + 1), str(count)])
+        wait_until(
+            lambda count=count: (tmp_path / "life").read_text().split()[:2] == [str(count + 1), str(count)],
+            tolerate=FileNotFoundError,
+        )
     signal.pidfd_send_signal(started.pidfd, signal.SIGTERM)
     assert containers.wait(started) == 128 + signal.SIGTERM
     assert (tmp_path / "life").read_text().split()[:3] == ["4", "4", "signal:15"]
@@ -493,11 +498,13 @@ def test_the_pid_of_who_is_born_in_a_group_is_told_before_he_runs() -> None:
             wait_until(lambda: cgroups.processes(f"/{GROUP}"))
             (born,) = cgroups.processes(f"/{GROUP}")
             name, call = Path(f"/proc/{born}/comm"), Path(f"/proc/{born}/syscall")
-            wait_until(lambda: name.read_text() == "sleep\n" or call.read_text().startswith("0 "))
+            wait_until(
+                lambda: name.read_text() == "sleep\n" or call.read_text().startswith("0 "), tolerate=FileNotFoundError
+            )
             too_early = name.read_text() == "sleep\n"
             os.read(reading, 1 << 20)
             assert not too_early
-            wait_until(lambda: name.read_text() == "sleep\n")
+            wait_until(lambda: name.read_text() == "sleep\n", tolerate=FileNotFoundError)
         assert os.read(reading, 100) == f"{born}\n".encode()
         os.kill(born, signal.SIGKILL)
         os.waitpid(born, 0)

@@ -214,7 +214,11 @@ def test_probes_that_hang_delay_their_own_sandbox_only(machine: Machine) -> None
     wait_until(lambda: all(machine.states().get(name) == "ready" for name in names), machine.describe)
     wait_until(lambda: (machine.metric("unhealthy_total", "shop/hangs") or 0) >= 2, machine.describe)
     probed_before = (machine.host_dir / "probed").stat().st_size
-    wait_until(lambda: (machine.host_dir / "probed").stat().st_size >= probed_before + 8, "probes of the other sandbox")
+    wait_until(
+        lambda: (machine.host_dir / "probed").stat().st_size >= probed_before + 8,
+        "probes of the other sandbox",
+        tolerate=FileNotFoundError,
+    )
     assert machine.metric("unhealthy_total", "other/works") == 0
     assert all(machine.instances()[name].restarts == 0 for name in names)
 
@@ -231,7 +235,9 @@ def test_a_fork_bomb_stays_in_its_group(machine: Machine) -> None:
     groups = cgroups.layout().hierarchy("pids")
     assert groups is not None
     group = groups / machine.cgroup / "shop:bomb.0.scope"
-    wait_until(lambda: int((group / "pids.events").read_text().split()[1]) > 0, machine.describe)
+    wait_until(
+        lambda: int((group / "pids.events").read_text().split()[1]) > 0, machine.describe, tolerate=FileNotFoundError
+    )
     assert (group / "pids.max").read_text() == "52\n"
     assert (group.with_name("usual:web.0.scope") / "pids.max").read_text() == "2050\n", "nobody is without a limit"
     assert machine.stop() == 0

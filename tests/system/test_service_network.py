@@ -229,7 +229,11 @@ def update_under_load(user):
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as client:
         user.deploy("v2")
         statuses = [user.cluster.file(node, "/run/lithos/status.json") for node in ("node2", "node3")]
-        wait_until(lambda: not any("web-a" in file.read_text() for file in statuses), "the old instances to stop")
+        wait_until(
+            lambda: not any("web-a" in file.read_text() for file in statuses),
+            "the old instances to stop",
+            tolerate=FileNotFoundError,
+        )
         seen = json.loads(client.communicate()[0])
     print(seen)
     assert seen.keys() == {"v1", "v2"}

@@ -138,7 +138,9 @@ def test_a_node_never_becomes_more_open(tmp_path: Path) -> None:
         assert ask("alpha", "action", operator, scale)[1]["ok"], "handed on with the operator's name"
         changes = cluster.directory / leader / "log/changes"
         wait_until(
-            lambda: any("scaled to 4 (by oli)" in file.read_text() for file in changes.glob("*.log")), "the change"
+            lambda: any("scaled to 4 (by oli)" in file.read_text() for file in changes.glob("*.log")),
+            "the change",
+            tolerate=FileNotFoundError,
         )
 
         def audited(**what: Any) -> bool:

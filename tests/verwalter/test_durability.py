@@ -97,7 +97,7 @@ def test_a_failed_log_disk_stops_no_rendering_and_its_error_clears(tmp_path):
             wait_until(lambda: cluster.ask("alpha", "logs/deployments")[1])
             mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT | mounts.MS_RDONLY)
             assert cluster.ask("alpha", "action", SCALE)[0] == 200
-            wait_until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""))
+            wait_until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""), tolerate=FileNotFoundError)
             assert "Read-only" in cluster.status("alpha")["errors"]["disk"]
             mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT)
             wait_until(lambda: "disk" not in cluster.status("alpha")["errors"])

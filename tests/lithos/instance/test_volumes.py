@@ -107,7 +107,7 @@ def test_a_named_volume_takes_over_the_anonymous_copy_in_use_which_a_rollback_st
     named = machine.root / "volumes/shop/web-data/file"
     wait_until(lambda: named.exists() and named.read_text() == "from-b\nmore\n", machine.describe)
     assert machine.switch({"web-b": {"image": "first", "config": "/config/old.yaml"}}).returncode == 0
-    wait_until(lambda: named.read_text() == "from-b\nmore\nmore\n", machine.describe)
+    wait_until(lambda: named.read_text() == "from-b\nmore\nmore\n", machine.describe, tolerate=FileNotFoundError)
     assert (anonymous / "web-a.0/%2Fdata/file").read_text() == "from-a\n"
 
 

@@ -204,4 +204,6 @@ def test_the_ingress_counts_a_request_that_has_waited_in_vain(lan):
     wait_until(lambda: site.has_had_stop_signal() and "shop/web_1.0" not in site.node.machine.states())
     lan.publish()
     assert site.ingress.request("shop.test")[0] == http.client.SERVICE_UNAVAILABLE
-    wait_until(lambda: site.ingress.status().failed_requests == {"shop/web": {"expired": 1}})
+    wait_until(
+        lambda: site.ingress.status().failed_requests == {"shop/web": {"expired": 1}}, tolerate=FileNotFoundError
+    )

@@ -157,7 +157,10 @@ def test_an_ordinary_user_cuts_and_mends_a_network(users_project: ProjectFolder,
 
     def reach(wanted: dict[str, str]) -> None:
         """Each comes to see just these; the file is younger than the question."""
-        wait_until(lambda: all((project.root / f"seen.{name}").read_text() == seen for name, seen in wanted.items()))
+        wait_until(
+            lambda: all((project.root / f"seen.{name}").read_text() == seen for name, seen in wanted.items()),
+            tolerate=FileNotFoundError,
+        )
 
     with project.start("net", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
         wait_until(lambda: all((project.root / f"seen.{name}").exists() for name in ("one", "two", "three")))

@@ -99,7 +99,12 @@ def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp
 
         before = plan.read_text()
         wait_until(lambda: cluster.ask("beta", "certificates/renew", {"domain": "localhost"})[0] == 200)
-        wait_until(lambda: plan.read_text() != before, "a renewal, although HTTP is now redirected", 180)
+        wait_until(
+            lambda: plan.read_text() != before,
+            "a renewal, although HTTP is now redirected",
+            180,
+            tolerate=FileNotFoundError,
+        )
 
         # Without any wait: the command returns only once nginx has the certificate.
         chain, key = self_signed("localhost")

@@ -54,7 +54,7 @@ def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path
         a_day_passes()
         cluster.start()
         cluster.wait_stable()
-        wait_until(lambda: cleaned.stat().st_mtime > 0, "the daily cleaning")
+        wait_until(lambda: cleaned.stat().st_mtime > 0, "the daily cleaning", tolerate=FileNotFoundError)
         program = f"{Path(sys.executable).parent}/lithos_clean"
         clean = [program, "-C", f"{tmp_path}/lithos/master.yaml", "--delete-unused"]
         assert subprocess.run(clean, stderr=subprocess.DEVNULL).returncode == 1, "nobody knows what is used"
@@ -65,11 +65,15 @@ def test_an_image_that_the_schedule_does_not_name_goes_once_a_day(tmp_path: Path
         a_day_passes()
         cluster.write("alpha", "runtime/site/v2.yaml", release)  # each new schedule is a reason to look
         wait_until(lambda: not (images / "site.0").exists(), "the image that nobody uses to go")
-        wait_until(lambda: cleaned.stat().st_mtime > 0, "the end of the cleaning")
+        wait_until(lambda: cleaned.stat().st_mtime > 0, "the end of the cleaning", tolerate=FileNotFoundError)
         assert os.listdir(images) == ["site.1"]
         (tmp_path / "lithos/processes/site.yaml").unlink()  # as on a node that never ran the role
         assert cluster.ask("alpha", "action", {"role": "site", "action": "remove"})[1]["ok"]
-        wait_until(lambda: (cleaned.parent / "site.txt").read_text() == "", "the list of the removed role to be empty")
+        wait_until(
+            lambda: (cleaned.parent / "site.txt").read_text() == "",
+            "the list of the removed role to be empty",
+            tolerate=FileNotFoundError,
+        )
         a_day_passes()
         wait_until(lambda: not os.listdir(images), "the images of the last role to go")
     finally:
@@ -133,7 +137,9 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
             fill(images)
         for number in range({"room in the report": 500, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 0)):
             (images / f"{'.' * (lacking == 'inodes')}filler{number}").mkdir()
-        wait_until(lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection")
+        wait_until(
+            lambda: (listed.parent / ".cleaned").stat().st_mtime > cleaned, "a collection", tolerate=FileNotFoundError
+        )
         assert not {"app.3", "code.3"} & {*os.listdir(images), *stored()}
         assert {"base", "app.4", "code.4", "app.8", "code.8", "unreleased"} <= stored() & set(os.listdir(images))
         assert (images / "site.0").exists(), "it has just been copied there by hand"

@@ -77,7 +77,9 @@ def test_http_defaults_and_metrics(ingress):
 def test_a_maintenance_page_is_reported_only_once_visitors_get_it(ingress):
     for page in ("back at 1", "back at 2", "back at 3"):
         ingress.serve(SHOP, maintenance={"shop": Maintenance(services=("*",), page=page)})
-        wait_until(lambda page=page: ingress.status().pages == {"shop": page_checksum(page)})
+        wait_until(
+            lambda page=page: ingress.status().pages == {"shop": page_checksum(page)}, tolerate=FileNotFoundError
+        )
         assert ingress.request("shop.test") == (503, page)
 
 
@@ -88,11 +90,13 @@ def test_only_the_requests_that_the_ingress_fails_itself_are_counted(ingress):
         for route in declared_routes(f"{name}/web", {"domains": [f"{name}.test:9"]})
     ]
     ingress.serve(SHOP + others, maintenance={"closed": Maintenance(services=("*",))})
-    wait_until(lambda: ingress.status().pages)
+    wait_until(lambda: ingress.status().pages, tolerate=FileNotFoundError)
     requests = [("shop", "/busy"), ("closed", "/"), ("shop", "/"), ("down", "/"), ("down", "/"), ("shop", "/?crash=1")]
     assert [ingress.request(f"{name}.test", path)[0] for name, path in requests] == [503, 503, 200, 503, 503, 502]
     expected = {"down/web": {"refused": 2}, "shop/web": {"closed": 1}}
-    wait_until(lambda: ingress.status().failed_requests == expected, lambda: str(ingress.status()))
+    wait_until(
+        lambda: ingress.status().failed_requests == expected, lambda: str(ingress.status()), tolerate=FileNotFoundError
+    )
 
 
 def test_new_routes_are_reported_only_once_nginx_serves_them(ingress):

@@ -137,7 +137,7 @@ def test_the_first_request_is_served_once_the_scheme_is_decided(tls, page):
         ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:8443"]}))
         wait_until(lambda: ingress.status().undecided_schemes == ["shop/web"], tolerate=OSError)
         with serving(ingress, 8443, tls=tls):
-            wait_until(lambda: not ingress.status().undecided_schemes)
+            wait_until(lambda: not ingress.status().undecided_schemes, tolerate=FileNotFoundError)
             assert ingress.request("shop.test") == (200, page)
 
 

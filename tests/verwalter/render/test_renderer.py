@@ -344,7 +344,7 @@ def test_told_to_end_it_takes_its_private_files_and_its_command_along(machine: M
         [*words, variables], env={**os.environ, "TMPDIR": str(private)}, stdout=subprocess.DEVNULL
     )
     pid = machine.templates / "pid"
-    wait_until(lambda: pid.read_text().strip())
+    wait_until(lambda: pid.read_text().strip(), tolerate=FileNotFoundError)
     renderer.terminate()
     assert renderer.wait(60) != 0
     assert list(private.iterdir()) == []
