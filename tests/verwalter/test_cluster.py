@@ -53,7 +53,8 @@ def test_any_node_answers_for_all_and_the_next_leader_goes_on(tmp_path: Path) ->
         cluster.wait_stable()
         assert cluster.ask(one, f"status?node={other}")[1]["hostname"] == other
         assert cluster.ask(one, "status?node=nobody")[0] == 404
-        found = cluster.ask(other, "explain/site")[1]
+        status, found = cluster.ask(other, "explain/site")
+        assert status == 200, found
         assert found["daemons"]["web"]["wanted"] == 4
         assert len(found["instances"]) == 4
         assert cluster.ask(other, "history/last/replay")[1]["same"]

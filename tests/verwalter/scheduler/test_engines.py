@@ -15,7 +15,7 @@ import pytest
 from manor.model.schedule import hash_of, parse_result
 from manor.verwalter.scheduler.endpoints import add_instances
 from manor.verwalter.scheduler.engines import Result, SchedulerFailed, SchedulerLoadFailed, Sources, read_sources
-from manor.verwalter.scheduler.runner import Runner, RunPreempted
+from manor.verwalter.scheduler.runner import TRIES, Runner, RunPreempted
 from manor.verwalter.settings import Scheduler
 from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, simulate, site
@@ -242,6 +242,18 @@ def test_who_is_in_no_hurry_gives_way() -> None:
     text = "import time\ndef scheduler(input):\n  time.sleep(input['sleep'])\n  return {}\n"
     with_runner({"main.py": text}, act, timeout=40.0)
     assert issubclass(RunPreempted, SchedulerFailed)
+
+
+def test_a_background_run_outlasts_a_burst_of_rounds() -> None:
+    async def act(runner: Runner) -> Result:
+        later = asyncio.create_task(runner.run_later({"sleep": 0.5}))
+        for _ in range(2 * TRIES):
+            await asyncio.sleep(0.01)
+            await runner.run({"sleep": 0})
+        return await later
+
+    text = "import time\ndef scheduler(input):\n  time.sleep(input['sleep'])\n  return input\n"
+    assert with_runner({"main.py": text}, act).schedule == {"sleep": 0.5}
 
 
 def test_the_process_ends_with_its_daemon(tmp_path: Path) -> None:

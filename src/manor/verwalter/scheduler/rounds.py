@@ -486,6 +486,8 @@ class Rounds:
         done = msgspec.structs.replace(
             round, took_ms=took_ms, engine=engine, sources=runner.hash, shadows=shadows, **fields
         )
+        # The round's actions have been answered, so a client may ask about it before the thread starts.
+        self.history.last = done
         try:
             await asyncio.to_thread(self.history.add, done, runner.sources)
         except OSError as error:

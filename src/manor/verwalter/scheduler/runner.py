@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import socket
 import sys
+import time
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -35,7 +37,9 @@ LOAD_WITHIN_S: Final = 60.0  # includes starting Python, on a machine that may b
 PATIENCE_S: Final = 10.0  # beyond the limit that the worker itself keeps
 ANSWERS_BYTES_MAX: Final = 8 * 1024 * 1024
 SEND_BUFFER_BYTES: Final = 4 * 1024 * 1024  # a busy event loop fills it only once per iteration
-TRIES: Final = 5  # of a run that had to give way
+# A preempted run is tried at least so often and so long: after a change, rounds run back to back for a second or two.
+TRIES: Final = 5
+_RETRY_FOR_S: Final = 15.0
 
 _DECODER: Final[msgspec.json.Decoder[ToDaemon]] = msgspec.json.Decoder(ToDaemon)
 
@@ -107,13 +111,14 @@ class Runner:
     async def run_later(self, document: msgspec.Raw | dict[str, Any], *, explain: bool = False) -> Result:
         """Run when idle, and retry if preempted. Raises as `run` does, or RunPreempted after the last try."""
         async with self._turn:
-            for left in reversed(range(TRIES)):
+            deadline = time.monotonic() + _RETRY_FOR_S
+            for tries in itertools.count(1):
                 await self._idle.wait()
                 try:
                     return await self._run(document, explain=explain)
                 except RunPreempted:
-                    if not left:
-                        raise
+                    if tries >= TRIES and time.monotonic() > deadline:
+                        raise RunPreempted("the scheduler is busy; try again later") from None
         raise AssertionError("unreachable")
 
     def stop(self) -> None:
