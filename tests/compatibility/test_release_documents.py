@@ -10,6 +10,7 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.deployment.assemble import start_times
 from manor.model import versions
+from manor.model.release import ReleaseSpec
 from manor.model.reports import Instance
 from manor.model.rules import starts
 from manor.model.rules.forecast import forecast_role
@@ -74,3 +75,14 @@ def test_a_single_pass_returns_a_changed_copy(tmp_path):
     built = release_with({"daemons": {"web": {"image": "i", "config": "/web.yaml", "patient": True}}}, tmp_path)
     assert start_times.limit_patience(built).contents().daemons["web"].patient is False
     assert built.contents().daemons["web"].patient is True
+
+
+def test_a_programs_own_step_accepts_a_document():
+    from manor.deployment.deprecated.released_types import with_released_types
+
+    def rename(spec: "ReleaseSpec") -> "ReleaseSpec":
+        return ReleaseSpec.read({"daemons": {"app": spec.document["daemons"]["web"]}})
+
+    document = {"daemons": {"web": {"config": "/web.yaml"}}}
+    assert list(with_released_types(rename)(document).daemons) == ["app"]
+    assert document == {"daemons": {"app": {"config": "/web.yaml"}}}
