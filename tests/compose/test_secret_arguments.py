@@ -58,7 +58,7 @@ volumes:
 def test_a_command(tmp_path, written, shown, run):
     compiled = Compiled(tmp_path, f"command: {written}")
     assert compiled.overrides[0]["command"] == shown and compiled.run(shown) == run
-    assert "not encrypted" not in compiled.warnings
+    assert "unencrypted" not in compiled.warnings
 
 
 def test_an_entrypoint_and_a_command_before_the_deployment(tmp_path):
@@ -101,4 +101,4 @@ def test_a_restore_command(tmp_path):
 def test_a_program_is_looked_up_in_the_image_so_it_stays_readable(tmp_path):
     compiled = Compiled(tmp_path, 'command: "${PROGRAM} ${PASSWORD}"')
     assert compiled.overrides[0]["command"] == ["serve", "<secret:command.1>"]
-    assert "its variable is not encrypted" in compiled.warnings
+    assert "a variable, which is stored unencrypted" in compiled.warnings

@@ -16,4 +16,4 @@ def test_the_last_row_names_the_builder(tmp_path):
     (tmp_path / "vagga.yaml").write_text("containers: { c: { setup: [!Dockerfile app/Dockerfile] } }")
     display = Mock()
     build_containers(tmp_path, ["c"], QuietDisplay(display), ["_build"])
-    display.node.assert_called_with("build", "ready (buildah)")
+    display.node.assert_called_with("build", "ready, built with buildah")

@@ -165,7 +165,7 @@ def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, dir
 
 def _start_service(target: Target, snapshot: BackupSnapshot, scratch: Path, log: Path) -> list[str]:
     if (service := isolated.standalone_service(target)) is None:
-        return ["no service can run on it alone"]
+        return ["no service was started, since each needs others or the host"]
     name = service.name.process
     servers = dict.fromkeys(find_servers(scratch / "restored" / target.name).values())
     checks: list[str] = []

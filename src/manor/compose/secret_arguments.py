@@ -57,7 +57,8 @@ class SecretArguments:
         may_be_program = not entrypoint and (entrypoint is not None or re.fullmatch(r"[\w./+][\w./+-]*", words[0]))
         if may_be_program and entrypoint is None and _is_substituted(words[0], _split_from(words, source)):
             remedy = "if it is a secret, set `entrypoint` too"
-            self._service.warn(path, f"the first word may be the program, so its variable is not encrypted; {remedy}")
+            cause = "the command starts with a variable, which is stored unencrypted because it may name the program"
+            self._service.warn(path, f"{cause}; {remedy}")
         return self._hide(str(path[-1]), words, 1 if may_be_program else 0, source)
 
     def hide_arguments(self, name: str, command: Sequence[str]) -> list[str]:

@@ -175,7 +175,7 @@ def running_build(directory: Path, images: Sequence[str], display: Display, comm
     output.is_built = True
     builders = output.builders
     if output.last_lines or not isinstance(display, QuietDisplay):
-        show_row(display, "build", f"ready ({', '.join(sorted(builders))})" if builders else "ready")
+        show_row(display, "build", f"ready, built with {' and '.join(sorted(builders))}" if builders else "ready")
 
 
 def preload_steps() -> None:

@@ -394,7 +394,7 @@ def _jobs(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Probl
             continue
         if _is_removed(snapshot, name, command) or (job.next_at is None and _is_dismissed(snapshot, name, run.ended)):
             continue
-        next_run = "run" if job.schedule else "run that is not a `manor run`"
+        cleared_by = "its next successful run" if job.schedule else "a deployment in which it succeeds"
         outcome = "was interrupted" if run.exit is None else f"failed with exit status {run.exit}"
         yield snapshot.problem(
             Kind.JOB_FAILED,
@@ -404,7 +404,7 @@ def _jobs(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Probl
             subject=command,
             nodes=[run.node],
             since=run.ended,
-            remedy=f"Find the cause in its output; the next successful {next_run} clears this.",
+            remedy=f"Find the cause in its output; {cleared_by} clears this.",
             command=logs_command(snapshot, name),
         )
 

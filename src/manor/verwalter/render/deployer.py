@@ -613,6 +613,7 @@ class Deployer:
             exit_status: int | None = done.status
             if order.resume and done.status == RESULT_LOST:
                 status, exit_status = "unknown", None
+                last_line = "the node or its daemons restarted while it ran"
         except OSError as error:
             status, exit_status, last_line = "failed", None, str(error)
         finally:
