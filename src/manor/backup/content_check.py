@@ -18,12 +18,12 @@ from manor.backup.databases import find_servers
 from manor.backup.inside import containers_using
 from manor.backup.isolated import database_directories, services_writing
 from manor.backup.model import BackupFailed, Target
-from manor.backup.paused_copy import find_sqlite_files
 from manor.backup.redis_stores import Store, find_stores, require_read
 from manor.backup.split_databases import running_servers
 from manor.kernel.files import remove_tree, write_whole
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.validation.results import Instance
+from manor.volumes.database_files import find_sqlite_files
 from manor.volumes.disk.unopened import mark_unopened
 from manor.volumes.disk.volume import Volume
 

@@ -18,12 +18,12 @@ from manor.backup import databases, inside, isolated
 from manor.backup.databases import Server
 from manor.backup.dumps import listening_addresses
 from manor.backup.model import BackupFailed, Target
-from manor.backup.paused_copy import find_sqlite_files
 from manor.config.errors import ManorError
 from manor.config.program_errors import without_middle
 from manor.lithos.formats.state import Record
 from manor.shell import shell_command
 from manor.shell.statuses import NO_SHELL, UNAVAILABLE
+from manor.volumes.database_files import find_sqlite_files
 
 _CHECK_WITHIN_S: Final = 4 * 3600.0
 _RETRY_AFTER_S: Final = 1.0

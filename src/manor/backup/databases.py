@@ -15,6 +15,7 @@ from manor.lithos.formats.state import Record
 from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_script
 from manor.volumes import engines
+from manor.volumes.database_files import find_data_directories
 from manor.volumes.dump_check import is_postgres_archive
 
 
@@ -53,26 +54,19 @@ MONGODB: Final = Server(
 )
 SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
 _PID_FILE_BYTES_MAX: Final = 16384
-_ENGINES: Final = {engine.name: engine for engine in engines.SERVERS}
+_BY_ENGINE: Final = {server.name: server for server in SERVERS.values()}
 
 
 def find_servers(volume: Path) -> dict[str, Server]:
     """Return the servers whose data is in a volume, by their data directory relative to it."""
-    found = {}
-    for directory, _, names, _ in os.fwalk(volume) if volume.exists() else ():
-        for server in (SERVERS[name] for name in SERVERS.keys() & names):
-            top = os.path.dirname(directory) if server is POSTGRES else directory  # global/pg_control
-            if not _ENGINES[server.name].is_scratch(top):
-                found[os.path.relpath(top, volume)] = server
-    return found
+    return {path: _BY_ENGINE[engine.name] for path, engine in find_data_directories(volume).items()}
 
 
 def find_other_engine(volume: Path) -> engines.Engine | None:
     """Return an engine without such tools that has a directory in the volume."""
-    with_tools = {server.name for server in SERVERS.values()}
     for _, subdirectories, files, _ in os.fwalk(volume) if volume.exists() else ():
         engine = engines.directory_owner([*subdirectories, *files])
-        if engine is not None and engine.name not in with_tools:
+        if engine is not None and engine.name not in _BY_ENGINE:
             return engine
     return None
 

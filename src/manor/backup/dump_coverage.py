@@ -5,20 +5,17 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.backup.databases import MYSQL, POSTGRES, dump_form, find_servers
+from manor.backup.databases import POSTGRES, dump_form, find_servers
 from manor.backup.dump_files import read_head
 from manor.backup.model import BackupFailed, Target
-from manor.backup.paused_copy import find_sqlite_files
-from manor.volumes.engines import FIRST_USER_OID, MYSQL_OWN_SCHEMAS
+from manor.volumes.database_files import find_sqlite_files, table_sizes
 
 _RESTORE_FILES: Final = "choose a backup of the files with --snapshot"
 _DATABASE_TOOL: Final = re.compile(r"pg_dump|mysqldump|mariadb-dump|mongodump|sqlite")
-_MYSQL_TABLE_SUFFIXES: Final = (".ibd", ".MYD", ".MAD")
-_SQLITE_PAGE_BYTES: Final = 4096
 
 
 def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
@@ -54,7 +51,7 @@ def _is_own_export(target: Target) -> bool:
 
 def has_tables(target: Target, volume: Path) -> bool:
     """Return whether the files show tables that a dump of the target must have."""
-    return any(_table_sizes(volume, with_sqlite=not _is_own_export(target)))  # a dropped one leaves an empty file
+    return any(table_sizes(volume, with_sqlite=not _is_own_export(target)))
 
 
 def require_tables(target: Target, loaded: Path, had_tables: bool | None) -> None:
@@ -64,30 +61,9 @@ def require_tables(target: Target, loaded: Path, had_tables: bool | None) -> Non
     """
     if had_tables is None:
         had_tables = target.path.exists() and has_tables(target, target.path)
-    if had_tables and not list(_table_sizes(loaded, with_sqlite=True)):
+    if had_tables and not list(table_sizes(loaded)):
         cause = "the dump has no tables, but its database had some"
         raise BackupFailed("method", f"{cause}; {_RESTORE_FILES}, and make the backup command dump the right database")
-
-
-def _table_sizes(volume: Path, *, with_sqlite: bool) -> Iterator[int]:
-    """Yield the size of each file that holds users' tables or indexes."""
-    for directory, server in find_servers(volume).items():
-        if server is POSTGRES:
-            files = (volume / directory).glob("base/*/*")
-            yield from _sizes(file for file in files if file.name.isdecimal() and int(file.name) >= FIRST_USER_OID)
-        elif server is MYSQL:
-            files = (file for file in (volume / directory).glob("*/*") if file.suffix in _MYSQL_TABLE_SUFFIXES)
-            yield from _sizes(file for file in files if file.parent.name not in MYSQL_OWN_SCHEMAS)
-    for path in find_sqlite_files(volume) if with_sqlite else ():
-        size = sum(_sizes([volume / path, volume / f"{path}-wal"]))
-        if size > _SQLITE_PAGE_BYTES:  # the first page has only the schema
-            yield size
-
-
-def _sizes(files: Iterable[Path]) -> Iterator[int]:
-    for file in files:
-        with contextlib.suppress(FileNotFoundError):
-            yield file.lstat().st_size
 
 
 def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int = 0) -> None:

@@ -37,11 +37,10 @@ def captures(target: Target, work: Path) -> Iterator[Capture]:
     else:
         had_tables = has_tables(target, target.path)
         spares = _spare_files(target, work)
+        check.needs_tables = had_tables and not spares
         yield from spares
         yield declared
         if had_tables and check.lacks_tables:
-            if not spares:
-                raise BackupFailed("method", "the dump has no tables; make the backup command dump the right database")
             yield replace(spares[0], spare=False)
 
 

@@ -25,6 +25,7 @@ from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.kernel.watchdog import undoing
 from manor.model.backup_status import FailureCause
+from manor.volumes.database_files import find_sqlite_files
 
 PAUSE_MAX_S: Final = 10.0
 EXPECTED_PAUSE_MAX_S: Final = 3.0
@@ -33,7 +34,6 @@ LOG_WRITTEN_WITHIN_S: Final = 1.1  # MongoDB, and InnoDB if so configured, ackno
 PASSES: Final = 4
 FREE_BYTES_MIN: Final = 256 << 20
 MAPPED_FILES: Final = frozenset({"ib_logfile0"})  # a write through mmap need not change a file's time
-SQLITE_HEADER: Final = b"SQLite format 3\0"
 _COARSE_NS: Final = 2_000_000_000
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--inplace")
 _RSYNC_FILES_CHANGED: Final = (23, 24)
@@ -64,10 +64,6 @@ def copy_sqlite(target: Target, work: Path) -> Capture | None:
     return Capture("paused", excludes=[*paths, *(f"{path}-shm" for path in databases)])
 
 
-def find_sqlite_files(volume: Path) -> list[str]:
-    return [path for path, (size, _) in _list_files(volume).items() if size % 512 == 0 and _is_sqlite(volume, path)]
-
-
 def copy_volume(target: Target, work: Path) -> Capture:
     _copy(target, work, work / "whole", None)
     return Capture("paused", source=work / "whole")
@@ -83,14 +79,6 @@ def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
             if stat.S_ISREG((status := (volume / path).lstat()).st_mode):
                 files[path] = status.st_size, status.st_ctime_ns
     return files
-
-
-def _is_sqlite(volume: Path, path: str) -> bool:
-    try:
-        with open(open_beneath_no_symlinks(volume, path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
-            return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
-    except OSError:
-        return False
 
 
 def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -> None:

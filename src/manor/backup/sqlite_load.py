@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.backup.model import BackupFailed
-from manor.backup.paused_copy import find_sqlite_files
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.volumes.database_files import find_sqlite_files
 
 _SUFFIXES: Final = ("", "-wal", "-shm", "-journal")
 

@@ -58,6 +58,7 @@ class DumpCheck:
     """Checks a stream in constant memory: `write` all of it, then `finish`. Both raise IncompleteDump."""
 
     def __init__(self) -> None:
+        self.needs_tables = False  # set it if the volume's files show tables
         self._unpacker = _Unpacker()
         self._head = b""
         self._tail = b"\n"
@@ -78,6 +79,8 @@ class DumpCheck:
             binary_end = binary_end.rstrip(_TEXT)
         if self._unclosed or not binary_end.endswith(_end_marker(self._head)):
             raise IncompleteDump("the dump is cut short, so its command has failed")
+        if self.needs_tables and self.lacks_tables:
+            raise IncompleteDump("the dump has no tables, but the volume has; make its command dump the right database")
 
     @property
     def lacks_tables(self) -> bool:

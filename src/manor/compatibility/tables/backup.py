@@ -16,6 +16,7 @@ CHANGES = Changes(
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",
         "backup.dumps:HEAD_BYTES": "backup.dump_files:HEAD_BYTES",
         "backup.model:excluded_volumes": "compatibility.retired.schedule_readers:excluded_volumes",
+        "backup.paused_copy:SQLITE_HEADER": "volumes.database_files:SQLITE_HEADER",
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
         "backup.restore:SWAP_WITHIN_S": "backup.pending_swap:SWAP_WITHIN_S",
         "backup.restore:is_being_replaced": "backup.pending_swap:is_being_replaced",

@@ -252,18 +252,24 @@ def _lookups_made(lookups: ScheduleLookups) -> tuple[str, ...]:
 
 def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderResult:
     """Write a volume's archive, or the output of its backup command, to standard output."""
+    from manor.verwalter.volume_files import find_volume
     from manor.volumes.capture import CaptureFailed, capture, local_dump_command
+    from manor.volumes.database_files import table_sizes
+    from manor.volumes.dump_check import DumpCheck
 
     master = _lithos_master(order)
+    key = f"{order.sandbox}/{job.volume}"
+    check = DumpCheck()
     if not job.command:
         program = [sys.executable, "-Im", "manor.verwalter.volume_files", f"--master={master}"]
-        words = [*program, "--", "archive", f"{order.sandbox}/{job.volume}"]
+        words = [*program, "--", "archive", key]
     elif not job.instance:
         raise BadInput(f"there is no instance that could run `{job.command[0]}`")
     else:
         words = local_dump_command(master, f"{order.sandbox}/{job.instance}", job.command)
+        check.needs_tables = any(table_sizes(find_volume(master, key).path))
     try:
-        with open(1, "wb", closefd=False) as output, contextlib.closing(capture(words)) as blocks:
+        with open(1, "wb", closefd=False) as output, contextlib.closing(capture(words, check=check)) as blocks:
             output.writelines(blocks)
     except CaptureFailed as error:
         return RenderResult(number=number, status=error.command_status or 1, error=str(error))
