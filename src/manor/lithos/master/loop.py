@@ -83,8 +83,7 @@ PROGRESS_EVERY_S: Final = 1.0
 REMOVE_AGAIN_S: Final = 10.0
 UNDISTURBED_S: Final = 0.5  # how long cleanup yields the CPU to starts in progress
 EXTEND_EVERY_S: Final = 10.0  # how often the service manager is asked for more time to stop
-_CLOCK_EVERY_S: Final = 1.0
-_TRIM_EVERY_S: Final = 10.0
+_UPKEEP_EVERY_S: Final = 10.0  # rarely, so that an idle supervisor sleeps
 
 _ENDINGS: Final = (e.Ended, e.NotLaunched, e.LaunchDeferred, e.LaunchInterrupted, e.ProcessChanged)
 
@@ -220,8 +219,7 @@ class Master:
         self._spawn("", self._preparer.run(self._with_child, self._status.touch))
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
-        self._spawn("", self._follow_clock())
-        self._spawn("", self._trim_heap())
+        self._spawn("", self._keep_up())
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:
@@ -320,20 +318,22 @@ class Master:
         configured = (instance.image for instance in self._wanted.instances.values())
         return list(map(str, {*configured, *(image for _, image in self._preparer.announced())}))
 
-    async def _follow_clock(self) -> None:
-        """Publish the status again after each step of the wall clock: the leader takes ages from its times."""
+    async def _keep_up(self) -> None:
+        """Return freed memory, and publish the status again after a step of the wall clock."""
         while True:
-            await asyncio.sleep(_CLOCK_EVERY_S)
-            if step_ms := self._clock_steps.take():
-                self._supervisor.clock_stepped(step_ms)
-                if self._supervisor.final_exits:
-                    self._write_final_exits(self._supervisor.final_exits)
+            await asyncio.sleep(_UPKEEP_EVERY_S)
+            heap.trim()
+            if self._follow_clock():
                 self._status.hurry()
 
-    async def _trim_heap(self) -> None:
-        while True:
-            await asyncio.sleep(_TRIM_EVERY_S)
-            heap.trim()
+    def _follow_clock(self) -> bool:
+        """Move the published times with the wall clock, and return whether it has stepped. The leader reads ages."""
+        step_ms = self._clock_steps.take()
+        if step_ms:
+            self._supervisor.clock_stepped(step_ms)
+            if self._supervisor.final_exits:
+                self._write_final_exits(self._supervisor.final_exits)
+        return step_ms != 0
 
     async def _repeat(self, every_s: float, assignment: str) -> None:
         while True:
@@ -383,6 +383,7 @@ class Master:
     def _look(self) -> tuple[InstanceStatus, ...]:
         """Collect the statuses for status.json, and update sockets and gauges at the same rate."""
         core = self._supervisor
+        self._follow_clock()
         self._reserve.balance()
         self._update_sockets()
         self._metrics.set_levels(core.levels(), retired=core.retired, removals=core.removals)
