@@ -27,7 +27,7 @@ _BYTES: Final = struct.Struct("128xQ8xI52xQ")  # of the same: bytes received, no
 
 
 class TcpSocket(NamedTuple):
-    """A socket that may still send data. Ages are in seconds, and as coarse as the kernel's tick."""
+    """An open socket. Ages are in seconds, and as coarse as the kernel's tick."""
 
     family: int
     id: bytes
@@ -42,6 +42,7 @@ class TcpSocket(NamedTuple):
     ack_age_s: float = 0.0
     inode: int = 0
     bytes_unsent: int = 0
+    is_half_closed: bool = False  # it has delivered its last data, but may still receive
 
     @property
     def peer(self) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
@@ -59,11 +60,13 @@ def open_channel() -> socket.socket:
     return channel
 
 
-def list_sockets(channel: socket.socket) -> Iterator[TcpSocket]:
-    """Yield the sockets of IPv4 and IPv6. Raises OSError."""
+def list_sockets(channel: socket.socket, *, with_half_closed: bool = False) -> Iterator[TcpSocket]:
+    """Yield the sockets of IPv4 and IPv6. A half-closed one counts only while a process holds it. Raises OSError."""
+    states = _STATES | 1 << _FIN_WAIT2 if with_half_closed else _STATES
     for family in (socket.AF_INET, socket.AF_INET6):
-        body = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _INFO - 1, _STATES, b"")
-        yield from map(_decode, request(channel, _LIST, DUMP, body, "sock_diag"))
+        body = _REQUEST.pack(family, socket.IPPROTO_TCP, 1 << _INFO - 1, states, b"")
+        sockets = map(_decode, request(channel, _LIST, DUMP, body, "sock_diag"))
+        yield from (found for found in sockets if found.inode or not found.is_half_closed)
 
 
 def reset_if_unchanged(channel: socket.socket, connection: TcpSocket) -> None:
@@ -96,7 +99,7 @@ def _decode(message: bytes) -> TcpSocket:
         port=int.from_bytes(socket_id[:2]),
         is_listening=state == _LISTEN,
         is_loopback=_address(family, socket_id[4:20]).is_loopback,
-        is_busy=state != _ESTABLISHED or unread > 0 or unsent > 0,
+        is_busy=state not in (_ESTABLISHED, _FIN_WAIT2) or unread > 0 or unsent > 0,
         bytes_received=received,
         bytes_sent=sent,
         sent_age_s=sent_ms / 1000,
@@ -104,6 +107,7 @@ def _decode(message: bytes) -> TcpSocket:
         ack_age_s=ack_ms / 1000,
         inode=inode,
         bytes_unsent=unsent,
+        is_half_closed=state == _FIN_WAIT2,
     )
 
 

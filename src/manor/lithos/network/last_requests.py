@@ -167,6 +167,7 @@ class LastRequests:
                 is_http=connection.port in self._drain.request_ports,
             )
             for connection in connections
+            if not connection.is_half_closed
         )
 
     def end_streams(self) -> int:
@@ -220,7 +221,7 @@ def _is_stream(connection: TcpSocket, streams: dict[str, Stream], now: float) ->
 
 
 def _inbound(channel: socket.socket, ports: set[int], *, on_any_port: bool) -> Iterator[TcpSocket]:
-    sockets = [found for found in list_sockets(channel) if not found.is_loopback]
+    sockets = [found for found in list_sockets(channel, with_half_closed=True) if not found.is_loopback]
     if on_any_port:
         ports = ports | {found.port for found in sockets if found.is_listening}
     return (found for found in sockets if found.port in ports and not found.is_listening)
