@@ -5,6 +5,7 @@ import dataclasses
 import shutil
 
 import pytest
+from msgspec.structs import replace
 
 from manor.client import wait
 from manor.client.connection import Connection
@@ -91,12 +92,10 @@ def test_a_push_just_after_an_election_reaches_every_node(cluster, tmp_path):
     responses = []
 
     class NewLeader(Client):
-        def get(self, path, **keywords):
-            found = super().get(path, **keywords)
+        def get(self, path, into):
+            found = super().get(path, into)
             if path == "/v1/nodes" and not responses:
-                found = {
-                    name: {**one, "report": one["report"] if name == leader else None} for name, one in found.items()
-                }
+                found = {name: one if name == leader else replace(one, report=None) for name, one in found.items()}
                 responses.append(found)
             return found
 
