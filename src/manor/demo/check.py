@@ -19,6 +19,7 @@ from manor.demo.example_site import DATABASE_NODE, GuestBook, NotYet, StepFailed
 from manor.demo.playground import Playground
 from manor.demo.wait import wait_until
 from manor.model.actions import Scale
+from manor.model.names import name_instance
 from manor.model.responses import Kind, RoleInfo
 from manor.provision.packages import find_packages
 
@@ -159,7 +160,7 @@ class Check:
 
     def follow_the_logs(self) -> None:
         """Make every worker log a line, by SIGHUP, and find them all in `manor logs -f`."""
-        wanted = self.workers()
+        wanted = {name_instance(name): pid for name, pid in self.workers().items()}
         with self.book.following("site") as lines:
             began = time.monotonic()
             for name, pid in wanted.items():
