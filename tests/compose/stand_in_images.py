@@ -20,7 +20,7 @@ UNUSED = re.compile(r"/(test|idlelib|lib2to3|ensurepip|config-3.*|gis|admin|man|
 
 POSTGRES_ENTRYPOINT = b"""#!/bin/sh -e
 if [ "$(id -u)" = 0 ]; then
-    mkdir -p /var/run/postgresql
+    mkdir -p "$PGDATA" /var/run/postgresql
     chown -R app:app "$PGDATA" /var/run/postgresql
     exec gosu app "$0" "$@"
 fi
