@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import is_dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from manor.compatibility.retired.deployment import assembly, compose_deployment
+from manor.compatibility.retired.deployment import assembly, compose_deployment, forms
 from manor.compatibility.retired.deployment.released_types import Release, overwrite
 from manor.delivery.progress import Display
 from manor.deployment.assemble import architectures, from_images
@@ -20,32 +20,7 @@ from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan import guarantees
 from manor.deployment.runs import setup_release
-from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseSpec
-from manor.model.responses import RoleInfo, Update
-
-
-def _editing(step: Callable[..., ReleaseSpec], parameter: str) -> Callable[..., ReleaseSpec]:
-    """Return a step that also writes its result to the document that it is given as `parameter`."""
-
-    @functools.wraps(step)
-    def edit(*arguments: Any, **keywords: Any) -> ReleaseSpec:
-        bound = inspect.signature(step).bind(*arguments, **keywords)
-        given = bound.arguments[parameter]
-        bound.arguments[parameter] = ReleaseSpec.read(given)
-        changed = step(*bound.args, **bound.kwargs)
-        if isinstance(given, dict):
-            overwrite(given, changed.document)
-        return changed
-
-    return edit
-
-
-record_architecture = _editing(architectures.record_architecture, "release")
-record_if_rebuilt = _editing(architectures.record_if_rebuilt, "release")
-record_image_sources = _editing(assembly.record_image_sources, "release")
-record_shown = _editing(guarantees.record_shown, "metadata")
-restrict_release = _editing(setup_release.restrict_release, "release")
 
 
 def release_of(directory: Path, name: str, role: ProjectRole) -> Any:
@@ -60,27 +35,16 @@ class ComposeDeployment(compose_deployment.ComposeDeployment):
 
 
 _IN_PLACE: Final[dict[object, object]] = {
-    architectures.record_architecture: record_architecture,
-    architectures.record_if_rebuilt: record_if_rebuilt,
-    assembly.record_image_sources: record_image_sources,
     compose_deployment.ComposeDeployment: ComposeDeployment,
     from_images.release_of: release_of,
-    guarantees.record_shown: record_shown,
-    setup_release.restrict_release: restrict_release,
 }
-
-
-def _lenient(into: type[Any]) -> Callable[[Any], Any]:
-    return lambda value: convert_leniently(value, into) if isinstance(value, Mapping) else value
-
-
 _READER_OF_ANNOTATION: Final[dict[object, Callable[[Any], Any]]] = {
     "ReleaseSpec": ReleaseSpec.read,
     "ReleaseSpec | None": ReleaseSpec.read,
-    "RoleInfo": _lenient(RoleInfo),
-    "RoleInfo | None": _lenient(RoleInfo),
-    "Update | None": _lenient(Update),
-    "Mapping[str, RoleInfo]": lambda roles: {name: _lenient(RoleInfo)(role) for name, role in roles.items()},
+    "RoleInfo": forms.as_role_info,
+    "RoleInfo | None": forms.as_role_info,
+    "Update | None": forms.as_update,
+    "Mapping[str, RoleInfo]": forms.as_role_infos,
 }
 
 
@@ -117,3 +81,10 @@ def _converting(function: Callable[..., Any]) -> Callable[..., Any]:
         return Release.of(result)
 
     return call
+
+
+record_architecture = with_released_types(architectures.record_architecture)
+record_if_rebuilt = with_released_types(architectures.record_if_rebuilt)
+record_image_sources = with_released_types(assembly.record_image_sources)
+record_shown = with_released_types(guarantees.record_shown)
+restrict_release = with_released_types(setup_release.restrict_release)
