@@ -60,7 +60,7 @@ def require_tables(target: Target, loaded: Path, had_tables: bool | None) -> Non
     If the backup has not recorded that, the present volume tells.
     """
     if had_tables is None:
-        had_tables = target.path.exists() and has_tables(target, target.path)
+        had_tables = has_tables(target, target.path)
     if had_tables and not list(table_sizes(loaded)):
         cause = "the dump has no tables, but its database had some"
         raise BackupFailed("method", f"{cause}; {_RESTORE_FILES}, and make the backup command dump the right database")
@@ -95,7 +95,7 @@ def _require_some_files(target: Target, servers: Collection[str], loaded: Path, 
 
     One that brings back some has left out the others on purpose.
     """
-    sqlite_files = tuple(find_sqlite_files(target.path)) if target.path.exists() else ()
+    sqlite_files = tuple(find_sqlite_files(target.path))
     if not servers and not sqlite_files:
         return
     lacking = None

@@ -12,12 +12,12 @@ import struct
 from typing import Final
 
 from manor.lithos.instance.live_tree import opened_file, opened_path
+from manor.volumes.database_files import SQLITE_HEADER
 from manor.volumes.engines import directory_owner
 
-_SQLITE: Final = b"SQLite format 3\0"
 _HEADER_BYTES: Final = 32
 _SIGNATURES: Final = (  # offset and bytes
-    (0, _SQLITE),
+    (0, SQLITE_HEADER),
     (0, b"H:2,"),  # H2
     (0, b"REDIS00"),
     (1, b"\x9a\x57\x13"),  # GDBM
@@ -78,7 +78,7 @@ def looks_like_database(path: str, header: bytes) -> bool:
 
 
 def is_sqlite_header(header: bytes) -> bool:
-    return header.startswith(_SQLITE)
+    return header.startswith(SQLITE_HEADER)
 
 
 def _is_text(start: bytes) -> bool:
@@ -97,7 +97,7 @@ def is_open_in_wal_mode(top: int, path: str) -> bool:
         if fd is None:
             return False
         header = os.read(fd, _HEADER_BYTES)
-        if not header.startswith(_SQLITE) or header[18:19] != b"\2":  # the file format's write version
+        if not header.startswith(SQLITE_HEADER) or header[18:19] != b"\2":  # the file format's write version
             return False
         conflict = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
         return bool(_FLOCK.unpack(conflict)[0] != fcntl.F_UNLCK)
