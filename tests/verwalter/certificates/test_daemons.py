@@ -43,7 +43,12 @@ def test_an_own_certificate_reaches_all_nodes_and_no_log(tmp_path, monkeypatch, 
         assert run("add", tmp_path / "old.pem") == 1
         assert "old.pem: the certificate has expired" in capsys.readouterr().err
         wait_until(lambda: run("add", tmp_path / "chain.pem", tmp_path / "key.pem") == 0)
-        assert capsys.readouterr().out.splitlines()[1].split()[:3] == ["shop.test", "-", "own"]
+        output = capsys.readouterr()
+        assert output.out.splitlines()[1].split()[:3] == ["shop.test", "-", "own"]
+        assert "chain.pem has no intermediate certificate" in output.err
+        (tmp_path / "full.pem").write_text(chain + self_signed("issuer.test")[0])
+        assert run("add", tmp_path / "full.pem", tmp_path / "key.pem") == 0
+        assert "intermediate" not in capsys.readouterr().err
         everywhere = ["alpha/var/certificates.json", "beta/var/certificates.json"]
         assert holders() == everywhere
         cluster.kill(follower)

@@ -50,12 +50,14 @@ def _request(context: Context) -> list[CertificateInfo]:
     method = "GET"
     path = "/v1/certificates"
     body = None
+    pem = ""
     if options.action != "list":
         method = "POST"
         path = f"{path}/{options.action}"
         body = {"domain": options.arguments[0]}
     if options.action == "add":
-        body = {"secret_pem": "\n".join(_read(Path(name)) for name in options.arguments)}
+        pem = "\n".join(_read(Path(name)) for name in options.arguments)
+        body = {"secret_pem": pem}
     agent = context.agent
     recording = contextlib.nullcontext() if method == "GET" else changes.attempt("certificate", "the change is stored")
     try:
@@ -66,6 +68,10 @@ def _request(context: Context) -> list[CertificateInfo]:
             require_feature(agent, Feature.CERTIFICATES, "for certificates")
         files = f"{', '.join(options.arguments)}: " if options.action == "add" else ""
         raise ManorError(f"{files}{error.document.get('error', error)}") from None
+    if pem.count("-----BEGIN CERTIFICATE-----") == 1:
+        consequence = "so clients reject it unless they trust its issuer directly"
+        remedy = "if a public CA issued it, add the full chain instead"
+        context.warn(f"{options.arguments[0]} has no intermediate certificate, {consequence}; {remedy}")
     return certificates
 
 
