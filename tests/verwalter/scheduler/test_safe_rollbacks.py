@@ -374,7 +374,7 @@ def test_a_successor_may_start_as_slowly_as_its_predecessor():
     shop.deploy_web()
     shop.run_until("web.v2")
     shop.run(27)
-    assert shop.role.update.kept_because == "it gets 65 s to start"
+    assert shop.role.update.kept_because == "its last start took 40 s, so it gets 65 s"
     shop.run(25)
     del shop.reported["web.v2"]
     assert shop.run(20) == "v2"

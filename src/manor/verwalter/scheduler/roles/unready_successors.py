@@ -154,8 +154,14 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
                 remedy = "if it only needs longer, give its health check a `start_period`"
                 yield _Overdue(daemon, f"{daemon} on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}")
             elif role.now >= instance.since + notice_ms:
-                reason = f"it gets {limit_ms // 1000} s to start" if limit_ms > max_wait_ms else ""
-                yield _Overdue(daemon, kept_because=reason)
+                yield _Overdue(daemon, kept_because=_describe_slow_start(update, daemon, limit_ms, max_wait_ms))
+
+
+def _describe_slow_start(update: Update, daemon: str, limit_ms: int, max_wait_ms: int) -> str:
+    """Return why a successor gets more time than requests wait for it, or nothing if it does not."""
+    if limit_ms <= max_wait_ms:
+        return ""
+    return f"its last start took {update.predecessors[daemon].start_ms // 1000} s, so it gets {limit_ms // 1000} s"
 
 
 def _is_awaited(role: RoleRound, update: Update, daemon: str) -> bool:
