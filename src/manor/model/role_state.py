@@ -219,6 +219,9 @@ class DataCheck(_State, kw_only=True):
     latest: DataObservation = DataObservation()
     observed_ts: int = 0
 
+    # When an observation last showed work on the data.
+    worked_ts: int = 0
+
 
 class Fallback(_Fixed, frozen=True, kw_only=True):
     """A release that a watched one may be rolled back to."""

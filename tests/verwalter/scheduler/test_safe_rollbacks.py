@@ -216,6 +216,63 @@ def test_a_fix_replaces_a_release_that_is_kept_without_a_return_to_the_old_one(s
         assert "web.v3" in images(shop.play)
 
 
+def kept_release(seen, **process):
+    shop = Shop()
+    shop.reported["web.v2"] = UNHEALTHY
+    shop.deploy_web(**process)
+    shop.run_until("web.v2")
+    shop.data |= seen
+    return shop
+
+
+def final_troubles(shop):
+    events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
+    return [event for event in events if isinstance(event, Trouble) and event.is_final]
+
+
+def test_a_fix_may_replace_a_kept_release_whenever_that_is_not_at_work():
+    shop = kept_release(MIGRATED | {"work": "it is migrating"})
+    shop.run(40)
+    assert not shop.role.update.awaits_fix
+    del shop.data["work"]
+    shop.run(10)
+    assert shop.role.update.awaits_fix
+    shop.data["work"] = "it converts the uploads"
+    shop.run(10)
+    assert not shop.role.update.awaits_fix
+
+
+@pytest.mark.parametrize(("seen", "process"), [(MIGRATED, {}), ({}, {"image_digests": [{"id": "python-3.13"}]})])
+def test_the_command_fails_once_a_kept_release_has_been_idle_for_five_minutes(seen, process):
+    shop = kept_release(seen, **process)
+    shop.run(290)
+    assert not final_troubles(shop)
+    shop.run(50)
+    [trouble] = final_troubles(shop)
+    assert trouble.cause == "v2 does not serve: web is not ready, and has shown no work on its data for 3 minutes"
+    assert "`manor rollback -p shop`" in trouble.remedy and trouble.processes == ["web-b"]
+    assert "web.v2" in images(shop.play)
+    del shop.reported["web.v2"]
+    assert shop.run(20) == "v2" and not shop.role.given_up
+
+
+def test_the_command_waits_through_a_gap_in_the_work():
+    shop = kept_release(MIGRATED | {"work": "it is migrating"})
+    shop.run(300)
+    del shop.data["work"]
+    shop.run(120)
+    assert not final_troubles(shop)
+    shop.run(120)
+    assert final_troubles(shop)
+
+
+@pytest.mark.parametrize("seen", [{"unobserved": "its database is elsewhere"}, {"file_doubt": "too many files"}])
+def test_the_command_keeps_waiting_if_work_would_not_be_seen(seen):
+    shop = kept_release(seen)
+    shop.run(400)
+    assert not final_troubles(shop)
+
+
 @pytest.mark.parametrize(("seen", "process", "reason"), OBSTACLES)
 def test_otherwise_a_release_that_serves_errors_is_only_reported(seen, process, reason):
     shop = Shop(failing={"web.v2": 0.5})

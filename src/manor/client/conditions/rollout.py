@@ -277,7 +277,8 @@ class _Project:
         remedy = f"{outcome} {self._advise()}"
         if failed is not None and failed.dead_nodes:
             remedy = f"{outcome} Start {name_nodes(failed.dead_nodes)} and try again; `manor status` has alternatives."
-        return Trouble(self.name, cause, (failed and failed.entries) or [""], remedy, is_final=True, symptoms=symptoms)
+        entries = (failed and failed.entries) or [(role.update and role.update.unready_entry) or ""]
+        return Trouble(self.name, cause, entries, remedy, is_final=True, symptoms=symptoms)
 
     def _describe_outcome(self, role: RoleInfo) -> str:
         """Return what was observed of a project whose update has failed."""
@@ -335,7 +336,8 @@ class _Obstacles(msgspec.Struct):
             if problem.kind == Kind.CRASH_LOOP and is_retried:
                 found[problem.kind, problem.subject] = Trouble(name, f"{message}; retrying", [problem.subject or ""])
             elif problem.kind == Kind.UPDATE_STUCK and problem.subject:
-                found[problem.kind, problem.subject] = Trouble(name, message, [problem.subject], problem.remedy)
+                entry = (update and update.unready == problem.subject and update.unready_entry) or problem.subject
+                found[problem.kind, problem.subject] = Trouble(name, message, [entry], problem.remedy)
             elif problem.kind in (Kind.ROLE_FROZEN, Kind.UNPLACEABLE):
                 found[problem.kind, problem.subject] = Trouble(name, message, remedy=problem.remedy)
         self._since = {key: self._since.get(key, now) for key in found}

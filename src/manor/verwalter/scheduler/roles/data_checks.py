@@ -156,6 +156,8 @@ def _collect(role: RoleRound) -> None:
         check.baseline = ""
     check.pending = ""
     check.observed_ts = role.now
+    if observation.work:
+        check.worked_ts = role.now
 
 
 def _add_findings(role: RoleRound, *, doubt: str = "", rewritten: str = "") -> None:

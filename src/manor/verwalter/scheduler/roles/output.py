@@ -50,7 +50,7 @@ from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
-from manor.verwalter.scheduler.roles.unready_successors import awaits_fix, pause_limit_s
+from manor.verwalter.scheduler.roles.unready_successors import awaits_fix, find_idle_successor, pause_limit_s
 from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 from manor.volumes.stores import Succession
@@ -215,7 +215,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
             if backup.command or backup.restore
         },
         setup_only=role.is_setup_release(state.version),
-        given_up=role.wrong_ports if role.candidate_slot else None,
+        given_up=find_idle_successor(role) | role.wrong_ports if role.candidate_slot else None,
         restart_error=state.restart_error,
         maintenance_services=sorted(filter(state.maintenance.covers, declaration.daemons)),
         declared_by="release" if role.from_release else None,

@@ -38,6 +38,9 @@ _OBSERVATION_TAKES_MS: Final = 6_000
 # The time between two observations grows to this share of the update's age.
 _RETRY_SHARE: Final = 0.1
 
+# With the default `up-timeout`, this makes the five minutes that other commands wait for a service.
+_IDLE_MS: Final = 180_000
+
 
 class _Overdue(NamedTuple):
     daemon: str
@@ -65,9 +68,13 @@ def find_safe_rollback(role: RoleRound) -> str | None:
         return None
     left = role.state.left_data.get(role.state.version)
     is_final = left is None or bool(left.doubt) or assess_last(role, role.state.version).safety is Safety.MIGRATED
-    if not is_final and update.kept_because is not None and _rests(role, update):
+    # Once a rollback is ruled out, observations still show whether the successor is at work.
+    is_observed = not (is_final and overdue.daemon in role.state.databases)
+    if is_observed and update.kept_because is not None and _rests(role, update):
         return None
-    assessment = (assess_last if is_final else assess_now)(role, role.state.version)
+    assessment = assess_now(role, role.state.version) if is_observed else None
+    if is_final:
+        assessment = assess_last(role, role.state.version)
     if assessment is None:
         _await_observation(role, update)
         return None
@@ -114,6 +121,25 @@ def awaits_fix(role: RoleRound) -> bool:
     is_late = any(not late.kept_because for late in _overdue(role, update))
     is_migrated = assess_last(role, state.version).safety is Safety.MIGRATED
     return (is_late and is_migrated) or overdue_daemon(role) is not None
+
+
+def find_idle_successor(role: RoleRound) -> dict[str, str]:
+    """Return the daemon for which a command need wait no longer, with the reason. Its update still stays in place.
+
+    It is past its deadline, and has since shown no work on data that the nodes can observe in full.
+    """
+    update = role.state.update
+    check = role.state.data_check
+    daemon = overdue_daemon(role)
+    if update is None or check is None or daemon is None or check.update != update.id or not check.baseline:
+        return {}
+    if check.latest.unobserved or check.latest.file_doubt or not awaits_fix(role):
+        return {}
+    started_ts = max(instance.since for _, instance in instance_reports(role, daemon, update.target))
+    deadline_ts = started_ts + int(role.declaration.update.up_timeout * 1000)
+    if check.observed_ts < max(deadline_ts, check.worked_ts) + _IDLE_MS:
+        return {}
+    return {daemon: f"is not ready, and has shown no work on its data for {_IDLE_MS // 60_000} minutes"}
 
 
 def _await_observation(role: RoleRound, update: Update) -> None:
