@@ -352,3 +352,18 @@ def test_an_alias_that_other_projects_cannot_resolve_gets_a_warning(directory):
     (warning,) = Compiled(directory, text, own_sandbox=True).warnings.splitlines()
     assert "other projects cannot resolve `api.example`" in warning
     assert warning.endswith("use an alias without a dot, or `web.shop`")
+
+
+OPTIONAL_JOB = """
+services:
+  seed: {image: busybox}
+  web:
+    image: busybox
+    depends_on:
+      seed: {condition: service_completed_successfully, required: false}
+"""
+
+
+def test_an_optional_job_warns_that_it_can_fail_a_deployment(directory):
+    assert re.search(r"compose.yaml:7:\d+: .* despite `required: false`", Compiled(directory, OPTIONAL_JOB).warnings)
+    assert not Compiled(directory, OPTIONAL_JOB.replace("false", "true")).warnings

@@ -49,6 +49,7 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
             service.warn(tuple(key.split(".")), f"`{key}` is ignored for `{service.name}`, which runs to completion")
     for key in service.extension.keys() & {"domains", "routes", "autoscale"}:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
+    _warn_if_optional(service, services)
     options = {
         "schedule": service.extension.get("schedule"),
         "timezone": (service.spec.environment.get("TZ") or None) if "schedule" in service.extension else None,
@@ -57,6 +58,15 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
         "after": awaited_daemons(service, services) if service.runs_before_deploy else None,
     }
     return given(options)
+
+
+def _warn_if_optional(job: Service, services: Mapping[str, Service]) -> None:
+    """Warn of a job whose failure Docker would tolerate. It may be a migration, so here it stops the deployment."""
+    dependents = [other for other in services.values() if job.name in other.spec.depends_on]
+    if job.runs_before_deploy and not any(other.spec.depends_on[job.name].required for other in dependents):
+        text = f"a deployment fails if `{job.name}` does, despite `required: false`; to go on, let it exit with 0"
+        for dependent in dependents[:1]:
+            dependent.warn(("depends_on", job.name, "required"), text)
 
 
 def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
