@@ -157,7 +157,7 @@ def test_a_service_is_not_stopped_while_a_node_still_reports_it():
 
 def test_a_deployment_warns_of_a_manual_count():
     (warning,) = map(str, check_manual_counts(Schedule(schedule()), "shop", {"db", "web"}))
-    assert "db was stopped by ann" in warning and "`manor scale -p shop db=auto`" in warning
+    assert "db was stopped by ann" in warning and "`manor start shop/db` starts it" in warning
 
 
 def test_releases_show_changes_and_evidence(manor):

@@ -75,6 +75,21 @@ def test_an_update_says_that_it_waits_for_a_drain():
     assert play.schedule["roles"]["site"]["update"]["waits_for"] == "the previous app to finish its requests"
 
 
+def test_an_update_says_that_an_instance_of_an_earlier_release_is_in_its_way():
+    play, _ = start(release("app", "old", START_FIRST))
+
+    def report(document):
+        (node,) = document["nodes"].values()
+        node["report"]["instances"]["site/app-b.0"] = {"state": "stopping", "since": 0, "image": "older"}
+
+    edit_input(play, report)
+    play.runtime["site"]["v2"] = release("app", "new", START_FIRST)
+    answer_to(play, role="site", action="start_update", version="v2")
+    after(play, 0.5)
+    waits_for = play.schedule["roles"]["site"]["update"]["waits_for"]
+    assert waits_for == "an earlier app to exit, for up to its `stop_grace_period`"
+
+
 @pytest.mark.parametrize("update", ["rolling", "blue-green"])
 @pytest.mark.parametrize(("image", "at_once"), [("postgres", 1), ("uploads", 2)])
 def test_start_first_overlaps_unless_the_node_reports_a_database(image, at_once, update):

@@ -115,10 +115,10 @@ def check_manual_counts(
         if service in services:
             by = f"by {override.by}" if override.by else "by hand"
             what = f"was scaled to {override.count} {by}" if override.count else f"was stopped {by}"
-            undo = f"manor scale -p {project} {service}=auto"
-            yield Finding(
-                Severity.WARNING, f"{service} {what}, which overrides the file; `{undo}` returns to the file's count"
-            )
+            remedy = f"`manor start {project}/{service}` starts it"
+            if override.count:
+                remedy = f"`manor scale -p {project} {service}=auto` returns to the file's count"
+            yield Finding(Severity.WARNING, f"{service} {what}, which overrides the file; {remedy}")
     state = schedule.state_of(project)
     if state is None:
         return

@@ -61,7 +61,7 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
     if left.rewritten:
         return f"warning: {project}: no schema has changed since {target}, but {left.rewritten}"
     if not left.schemas:
-        return f"{project}: manor sees no database in the project, and cannot tell whether one elsewhere has changed"
+        return f"{project}: manor sees no SQL database in it, and cannot tell whether one elsewhere has changed"
     caveat = f"; but {now.missing_ledger}" if now.missing_ledger else ""
     return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}{caveat}"
 

@@ -308,13 +308,18 @@ class RoleRound:
 
     def is_draining(self, daemon: str, slot: str) -> bool:
         """Return whether a retired instance of the slot still finishes its requests. lithos limits that time."""
+        return any(not instance.drained for instance in self.stopping_instances(daemon, slot))
+
+    def stopping_instances(self, daemon: str, slot: str) -> list[Instance]:
+        """Return those under the slot's names, which may be left from an earlier release in that slot."""
         pattern = self._instance_pattern([daemon], slot)
         nodes = (node for node in map(self.nodes.get, self.state.hosts) if node is not None and node.state == "alive")
-        return any(
-            pattern.fullmatch(name) and instance.state == "stopping" and not instance.drained
+        return [
+            instance
             for node in nodes
             for name, instance in (node.instances or {}).items()
-        )
+            if instance.state == "stopping" and pattern.fullmatch(name)
+        ]
 
     def has_failing_predecessor(self, daemon: str, slot: str) -> bool:
         """Return whether a live node reports an error for this entry, but with another image than the slot's."""

@@ -323,6 +323,8 @@ def _describe_wait(role: RoleRound, update: Update, daemon: str, slot: str) -> s
         return f"the previous {daemon} to finish its requests"
     if not placed:
         return f"{subject} to start"
+    if role.stopping_instances(daemon, slot):
+        return f"an earlier {daemon} to exit, for up to its `stop_grace_period`"
     if role.ready(daemon, slot, placed, any_age=True) < sum(placed.values()):
         return f"{subject} to become ready"
     return f"{subject} to stay up"
