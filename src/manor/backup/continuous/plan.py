@@ -61,7 +61,8 @@ def describe_shortfalls(
         if snapshot.method == FILES and moment < rows_until:
             yield (
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
-                f" {format_time(rows_until)}; rows name missing files if any were written in between"
+                f" {format_time(rows_until)}; rows name missing files if any were written in between."
+                f" `--at {format_time(moment)}` gives up those rows instead"
             )
         elif wanted is None or moment >= wanted - _NEGLIGIBLE_MS:
             continue
