@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.client import wait
 from manor.client.connection import Connection
 from manor.delivery.errors import NameTaken
 from manor.delivery.progress import LinesDisplay
@@ -66,6 +67,26 @@ def test_a_command_outlasts_the_end_of_the_leadership_that_got_its_action(pair):
     wait_until(
         lambda: all(pair.ask(name, "schedule")[1]["data"]["roles"]["site"]["version"] is None for name in pair.names)
     )
+
+
+@pytest.mark.slow
+def test_a_command_names_the_full_disk_that_cannot_store_its_action(tmp_path, monkeypatch):
+    monkeypatch.setattr(wait, "RESTART_WITHIN_S", 1)
+    state = tmp_path / "alpha/var"
+    state.mkdir(parents=True)
+    mounts.mount("state", state, "tmpfs", 0, "size=1m")
+    try:
+        with running_cluster(tmp_path, "alpha") as cluster:
+            cluster.wait_stable()
+            with pytest.raises(OSError, match="No space"):
+                (state / "filler").write_bytes(bytes(2**20))
+            lines = []
+            connection = Connection(Client(f"{cluster.address['alpha']}:{cluster.port}"), lines.append)
+            with pytest.raises(Refused, match="may not last, because alpha cannot write to its disk"):
+                connection.submit(Remove(role="site"))
+            assert "waiting for the change to be stored" in lines
+    finally:
+        mounts.unmount(state, lazy=True)
 
 
 @pytest.mark.slow

@@ -220,6 +220,8 @@ def _waiting_after(failure: Exception, node: str) -> Waiting:
         return failure.waiting
     if isinstance(failure, Refused) and failure.document.get("code") == "not-leader":
         return Waiting(f"manor on {node} to be ready")
+    if is_unconfirmed(failure):
+        return Waiting("the change to be stored")
     return awaited_response(node)
 
 

@@ -72,14 +72,19 @@ class ActionHandlers:
             raise HttpProblem(504, f"no round has succeeded yet; action {id} stays queued") from None
         is_applied = answer.ending is not Ending.LOST and found_at(answer.value, "ok") is not False
         if is_applied and not await wait_for_majority(self._node, self._rounds.reports):
-            text = "no majority of the nodes has stored the action, so it may not last; check its effect"
-            raise HttpProblem(504, text, code="unconfirmed")
+            raise HttpProblem(504, self._describe_unconfirmed(), code="unconfirmed")
         match answer.ending:
             case Ending.ANSWERED:
                 return answer.value
             case Ending.UNANSWERED:
                 return Response(status=204, body=b"")
         raise HttpProblem(503, "this node is no longer the leader and the action was lost; send it again", code="lost")
+
+    def _describe_unconfirmed(self) -> str:
+        if "disk" in self._node.errors:
+            cause = f"{self._node.identity.hostname} cannot write to its disk"
+            return f"the action may not last, because {cause}; see `manor status`, and check its effect"
+        return "no majority of the nodes has stored the action, so it may not last; check its effect"
 
     def _audit(self, who: str, document: dict[str, Any], result: str) -> None:
         try:
