@@ -28,6 +28,7 @@ from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.evidence import gather_evidence
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
@@ -135,6 +136,7 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     require_unused(access, current)
     removal = check_removal(access, plan)
     if plan.forgets_pin:
+        _back_up_last_writes(access, current)
         with changes.attempt(key, f"the cluster has forgotten {key}; repeat the command to delete what is left of it"):
             access.apply(ForgetVolume(volume=key))
     for host in plan.hosts:
@@ -150,6 +152,16 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     changes.forget(key)
     unlisted = partial(copies_unlisted, key, plan.live_hosts, plan.is_stale)
     access.connection.wait(unlisted, within_s=math.inf, every_s=0.2, needs_leader=False)
+
+
+def _back_up_last_writes(access: VolumeAccess, plan: RemovalPlan) -> None:
+    """Bring a continuous backup up to date, because it outlives its volume. Warn if that does not succeed."""
+    volume = plan.volume
+    if not volume.spans or volume.node is None or volume.node not in plan.inventory.live_nodes:
+        return
+    current = BackupNodes(access).catch_up(volume.name.partition("/")[0], [volume.node])
+    if volume.name not in current and not volume.spans[-1].is_wal:
+        access.say(f"warning: the backups of {volume.name} may lack its last writes")
 
 
 def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: RemovalPlan) -> None:

@@ -1,0 +1,47 @@
+"""On a real node, a volume that is deleted by mistake comes back with its last writes."""
+
+import json
+
+import pytest
+
+from tests.compose.deployment import Deployer
+from tests.demo.snapshot import installed_machines
+from tests.vagga.oci_images import busybox_layer, write_layout
+from tests.waiting import NODE_ERRORS, wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+COMPOSE = """\
+name: shop
+services:
+  web:
+    image: oci:busybox
+    command: sh -c 'trap "echo > /media/at-the-stop; exit" TERM; while busybox sleep 1; do :; done'
+    volumes: [media:/media]
+volumes: { media: }
+"""
+
+
+def test_a_deleted_volume_gets_a_last_increment(tmp_path):
+    project = tmp_path / "shop"
+    write_layout(project / "busybox", [busybox_layer()])
+    (project / "compose.yaml").write_text(COMPOSE)
+    with installed_machines(1) as cluster:
+        user = Deployer(cluster, tmp_path / "user", None)
+
+        def manor(*words):
+            return user.manor(project, *words)
+
+        def has_increments():
+            return all(volume["spans"] for volume in json.loads(manor("volumes", "--json")))
+
+        manor("setup", *cluster.names)
+        manor("deploy")
+        manor("exec", "web", "sh", "-c", "echo > /media/early")
+        manor("backup", "enable", "/var/backups/manor", "--drill-schedule=never")
+        wait_until(has_increments, "the first increment", within_s=300, tolerate=NODE_ERRORS)
+        manor("exec", "web", "sh", "-c", "echo > /media/late")
+        assert "warning" not in manor("down", "-v", "--yes")
+
+        manor("backup", "restore", "shop")
+        manor("deploy")
+        assert manor("exec", "web", "busybox", "ls", "/media").split() == ["at-the-stop", "early", "late"]
