@@ -109,6 +109,19 @@ def test_a_successor_that_is_not_ready_is_rolled_back_while_requests_wait(fault,
     assert shop.state.failed["v2"].reason.endswith("; the rollback is safe, because the schema of db is unchanged")
 
 
+def test_a_slow_successor_is_deployed_once_the_setting_that_its_rollback_names_is_raised():
+    shop = Shop()
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    assert shop.run(60) == "v1" and "raise `x-manor.update.max-wait`" in shop.state.failed["v2"].reason
+    shop = Shop(SHOP | {"pause_max_wait": 90})
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run(60)
+    del shop.reported["web.v2"]
+    assert shop.run(20) == "v2"
+
+
 def test_a_successor_gets_all_of_max_wait_without_a_warning():
     shop = Shop()
     shop.reported["web.v2"] = HANGING
@@ -449,6 +462,22 @@ def test_a_release_is_not_rolled_back_across_the_migration_of_the_one_before():
         "v1",
         "the schema or migration history of db has changed",
     )
+
+
+@pytest.mark.parametrize(("seen", "target"), [(MIGRATED, "v2"), ({}, "v1")])
+def test_errors_after_the_migration_of_a_failed_update_cost_no_release_its_place_as_a_target(seen, target):
+    shop = Shop()
+    shop.deploy_web()
+    assert shop.run(30) == "v2"
+    shop.reported["web.v3"] = CRASHED
+    shop.deploy_web("v3")
+    shop.run_until("web.v3")
+    shop.data |= seen
+    shop.run_until("web.v2")
+    shop.failing = {"web.v2": 1}
+    shop.run(90)
+    shop.deploy_web("v4")
+    assert (shop.run(30), shop.role.rollback_to) == ("v4", target)
 
 
 @pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v3"), (REWRITTEN, "v3"), ({}, "v1")])

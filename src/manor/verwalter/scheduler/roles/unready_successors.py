@@ -169,7 +169,8 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
             continue
         limit_ms = _start_limit_ms(role, update, daemon)
         max_wait_ms = _max_wait_ms(role, update)
-        notice_ms = min(limit_ms, max_wait_ms - _NOTICE_MS) if _is_awaited(role, update, daemon) else limit_ms
+        is_awaited = _is_awaited(role, update, daemon)
+        notice_ms = min(limit_ms, max_wait_ms - _NOTICE_MS) if is_awaited else limit_ms
         for host, instance in instance_reports(role, daemon, update.target):
             if instance.state != "starting":
                 continue
@@ -177,7 +178,8 @@ def _overdue(role: RoleRound, update: Update) -> Iterator[_Overdue]:
             role.wake(instance.since + limit_ms)
             if role.now >= instance.since + limit_ms:
                 error = f": {instance.error}" if instance.error else ""
-                remedy = "if it only needs longer, give its health check a `start_period`"
+                setting = "x-manor.update.max-wait" if is_awaited else "healthcheck.start_period"
+                remedy = f"if it only needs longer, raise `{setting}`"
                 yield _Overdue(daemon, f"{daemon} on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}")
             elif role.now >= instance.since + notice_ms:
                 yield _Overdue(daemon, kept_because=_describe_slow_start(update, daemon, limit_ms, max_wait_ms))

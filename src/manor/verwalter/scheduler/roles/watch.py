@@ -14,10 +14,12 @@ from msgspec.structs import replace
 from manor.model.responses import Phase
 from manor.model.role_state import Baseline, Fallback, Update, Watch
 from manor.model.rules.role import RoleRound
+from manor.model.rules.rollback_safety import Safety
 from manor.model.rules.starts import instance_reports
 from manor.model.rules.watch_policy import data_risk, watch_settings
 from manor.model.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 from manor.verwalter.scheduler.roles import slots
+from manor.verwalter.scheduler.roles.data_checks import assess_last
 from manor.verwalter.scheduler.roles.volume_hazards import record_served
 from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
 from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
@@ -154,6 +156,8 @@ def _follow_previous(role: RoleRound, previous: Watch) -> None:
     if state.watch is not None and state.watch.verdict.version == state.version:
         return
     was_cut_short = verdict.outcome == "superseded" and state.version_ts <= (verdict.until or 0)
+    if was_cut_short and previous.settings.action != "rollback" and _may_run_on_newer_data(role):
+        return
     if was_cut_short or verdict.outcome == "worse":  # the update that followed was undone
         if state.watch is not None and (risk := state.watch.fallback.risk):  # but not its changes to the data
             previous.fallback = replace(previous.fallback, risk=previous.fallback.risk or risk)
@@ -162,6 +166,16 @@ def _follow_previous(role: RoleRound, previous: Watch) -> None:
         state.watch = previous
         if was_cut_short:
             _resume(previous)
+
+
+def _may_run_on_newer_data(role: RoleRound) -> bool:
+    """Return whether an update that was undone has migrated the data, or the nodes are still finding out.
+
+    The errors of the current release would then not be its own, and must not cost it its place as a rollback target.
+    """
+    check = role.state.data_check
+    is_unknown = check is not None and bool(check.baseline)
+    return is_unknown or assess_last(role, role.state.version).safety is Safety.MIGRATED
 
 
 def _resume(watch: Watch) -> None:
