@@ -1,6 +1,7 @@
 """A bad release with a volume or a migration is rolled back if, and only if, its data was seen to allow that."""
 
 import copy
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from manor.deployment.execute import follow
 from manor.deployment.plan import schema_change
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
+from manor.http.client import Refused
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.pauses import track_pauses
 from manor.model.network.service_map import ServiceMap
@@ -509,6 +511,9 @@ class Agent:
         }
         return msgspec.convert(responses[path], into)
 
+    def send_action(self, action):
+        return answer_to(self._shop.play, **action)
+
 
 @pytest.mark.parametrize(
     ("target", "seen", "line"),
@@ -524,13 +529,22 @@ class Agent:
         ("v0", {}, "shop: it is not known whether the schema has changed since v0, which has no fingerprint"),
     ],
 )
-def test_manor_rollback_compares_the_schema_as_it_is_now(monkeypatch, target, seen, line):
+def test_manor_rollback_compares_the_schema_as_it_is_now(target, seen, line):
     shop = Shop()
     shop.deploy_web()
     shop.run(30)
     shop.data |= seen
-    monkeypatch.setattr(Connection, "_send_action", lambda _, action: answer_to(shop.play, **action))
     assert schema_change.describe_schema_since(Connection(Agent(shop)), "shop", target).startswith(line)
+
+
+def test_a_cluster_without_a_leader_is_asked_for_the_fingerprint_only_once():
+    shop = Shop()
+    shop.deploy_web()
+    shop.run(30)
+    agent = Agent(shop)
+    agent.send_action = Mock(side_effect=Refused("no leader", 503, {"code": "not-leader"}))
+    line = schema_change.describe_schema_since(Connection(agent), "shop", "v1")
+    assert line.endswith("did not accept the request for a fingerprint") and agent.send_action.call_count == 1
 
 
 @pytest.mark.parametrize(
@@ -548,7 +562,6 @@ def test_a_deployment_says_that_a_crash_was_rolled_back_onto_a_changed_schema(mo
     shop.run_until("web.v2")
     shop.data |= seen
     assert shop.run(30) == "v1"
-    monkeypatch.setattr(Connection, "_send_action", lambda _, action: answer_to(shop.play, **action))
     monkeypatch.setattr(follow, "process_log_lines", lambda *_: "")
     with pytest.raises(DeployFailed, match=f"\n{last_line}$"):
         follow.follow_releases(Session(Connection(Agent(shop)), JsonDisplay()), {"shop": "v2"})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from functools import partial
 from typing import Final
 
@@ -11,7 +10,7 @@ from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Done, Outcome, WaitFailed, Waiting
 from manor.http.client import Client, ClientError
-from manor.model.actions import ObserveData
+from manor.model.actions import ObserveData, read_result
 from manor.model.data_observation import DataObservation
 from manor.model.role_state import LeftData
 from manor.model.rules.rollback_safety import describe_schema_change
@@ -67,13 +66,18 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
 
 
 def _observe(agent: Client, project: str, last_id: str, within_s: float) -> DataObservation:
-    with contextlib.suppress(ClientError, WaitFailed):
-        result = Connection(agent).submit(ObserveData(role=project))
-        if result and result.ok:
-            connection = Connection(agent)
-            condition = partial(_observed, project, last_id)
-            return connection.wait(condition, within_s=within_s, every_s=FAST_POLL_S, unknown_within_s=0)
-    return DataObservation(unobserved="the nodes did not take a fingerprint in time")
+    """Request a fingerprint, without a retry: it only adds to a message, and must not delay the command's own error."""
+    try:
+        result = read_result(agent.send_action(ObserveData(role=project).to_document()))
+    except ClientError:
+        result = None
+    if result is None or not result.ok:
+        return DataObservation(unobserved="the cluster did not accept the request for a fingerprint")
+    try:
+        condition = partial(_observed, project, last_id)
+        return Connection(agent).wait(condition, within_s=within_s, every_s=FAST_POLL_S, unknown_within_s=0)
+    except (ClientError, WaitFailed):
+        return DataObservation(unobserved="the nodes did not take a fingerprint in time")
 
 
 def _observed(project: str, last_id: str, snapshot: ClusterSnapshot) -> Outcome[DataObservation]:
