@@ -5,10 +5,12 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from manor.config.errors import ManorError
 from manor.features import Feature
 from manor.volume_operations import remove
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
+from manor.volumes.pin import RestorableSpan
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle
 from tests.volume_operations.test_volumes import KEY, Nodes
 
@@ -38,6 +40,25 @@ class ReportingNodes(Nodes):
     def remove(self, node=None):
         plan = remove.plan_removal(fetch_inventory(self), remove.RemoveRequest(name=KEY, node=node))
         remove.run_removal(self, plan, print)
+
+
+@pytest.mark.parametrize(
+    ("current", "is_forced", "outcome"), [(["shop/media"], False, ""), ([], False, "error"), ([], True, "warning")]
+)
+def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(monkeypatch, current, is_forced, outcome):
+    def plan(name, is_wal):
+        volume = SimpleNamespace(name=name, node="n1", copies=[], spans=[RestorableSpan(since=0, is_wal=is_wal)])
+        return remove.RemovalPlan(volume=volume, node=None, inventory=SimpleNamespace(live_nodes={"n1"}))
+
+    monkeypatch.setattr(remove.BackupNodes, "catch_up", lambda *_: current)
+    lines = []
+    plans = [plan("shop/db", is_wal=True), plan("shop/media", is_wal=False)]
+    try:
+        remove.back_up_last_writes(SimpleNamespace(say=lines.append), plans, is_forced=is_forced)
+    except ManorError as error:
+        lines.append(f"error: {error}")
+    assert [line.partition(":")[0] for line in lines] == [outcome] * bool(outcome)
+    assert all("the backups of shop/media may lack" in line for line in lines)
 
 
 def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(tmp_path, monkeypatch, capsys):

@@ -127,6 +127,26 @@ def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:
     return removal
 
 
+def back_up_last_writes(access: VolumeAccess, plans: Sequence[RemovalPlan], *, is_forced: bool) -> None:
+    """Bring the continuous backups of one project's unused volumes up to date, because those outlive them.
+
+    Raises ManorError if that does not succeed, or only warns if `is_forced`. WAL is still uploaded after the deletion.
+    """
+    volumes = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.inventory.live_nodes]
+    volumes = [volume for volume in volumes if volume.spans]
+    if not volumes:
+        return
+    project = volumes[0].name.partition("/")[0]
+    current = BackupNodes(access).catch_up(project, {volume.node for volume in volumes if volume.node})
+    behind = [volume.name for volume in volumes if volume.name not in current and not volume.spans[-1].is_wal]
+    if not behind:
+        return
+    problem = f"the backups of {', '.join(behind)} may lack the last writes"
+    if not is_forced:
+        raise ManorError(f"no volume was deleted, because {problem}; try again, or add --yes to give those up")
+    access.say(f"warning: {problem}")
+
+
 def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str], None]) -> None:
     """Delete the copies, and wait until no node lists them. Raises ManorError."""
     key = plan.volume.name
@@ -136,7 +156,6 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     require_unused(access, current)
     removal = check_removal(access, plan)
     if plan.forgets_pin:
-        _back_up_last_writes(access, current)
         with changes.attempt(key, f"the cluster has forgotten {key}; repeat the command to delete what is left of it"):
             access.apply(ForgetVolume(volume=key))
     for host in plan.hosts:
@@ -152,16 +171,6 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
     changes.forget(key)
     unlisted = partial(copies_unlisted, key, plan.live_hosts, plan.is_stale)
     access.connection.wait(unlisted, within_s=math.inf, every_s=0.2, needs_leader=False)
-
-
-def _back_up_last_writes(access: VolumeAccess, plan: RemovalPlan) -> None:
-    """Bring a continuous backup up to date, because it outlives its volume. Warn if that does not succeed."""
-    volume = plan.volume
-    if not volume.spans or volume.node is None or volume.node not in plan.inventory.live_nodes:
-        return
-    current = BackupNodes(access).catch_up(volume.name.partition("/")[0], [volume.node])
-    if volume.name not in current and not volume.spans[-1].is_wal:
-        access.say(f"warning: the backups of {volume.name} may lack its last writes")
 
 
 def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: RemovalPlan) -> None:

@@ -40,6 +40,7 @@ from manor.volume_operations.premises import check_copy_exists
 from manor.volume_operations.remove import (
     RemoveRequest,
     VolumeRemoval,
+    back_up_last_writes,
     check_removal,
     inspect_removal,
     plan_removal,
@@ -201,6 +202,7 @@ class Volumes:
         if not options.yes:
             effect = f"This will delete {plan.subject} on {', '.join(plan.hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=plan.volume.name)
+        back_up_last_writes(self._access, [plan], is_forced=options.yes)
         run_removal(self._access, plan, print)
 
     def check_removal(self, name: str, node: str | None = None) -> VolumeRemoval:
