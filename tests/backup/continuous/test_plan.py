@@ -197,6 +197,8 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
+    assert "--at" not in warning, "it would give up two hours of rows"
+    [warning] = plan(cluster, at=13 * HOUR + 300_000).warnings
     assert "`--at 1970-01-01T13:00:00Z`" in warning and plan(cluster, at=13 * HOUR).warnings == []
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
 

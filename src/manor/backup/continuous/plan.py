@@ -15,6 +15,8 @@ from manor.model.views.events import Period
 from manor.volumes.pin import VolumePin
 
 _NEGLIGIBLE_MS: Final = 2000
+# A volume whose last increment is older has probably not changed since, so giving up rows would gain nothing.
+_FEW_TURNS_MS: Final = 15 * 60_000
 
 
 def with_later_files(chosen: BackupSnapshot, later: Sequence[BackupSnapshot], at: int) -> BackupSnapshot:
@@ -59,10 +61,11 @@ def describe_shortfalls(
         if snapshot.id in unchanged:
             continue
         if snapshot.method == FILES and moment < rows_until:
+            remedy = f". `--at {format_time(moment)}` gives up those rows instead"
             yield (
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
-                f" {format_time(rows_until)}; rows name missing files if any were written in between."
-                f" `--at {format_time(moment)}` gives up those rows instead"
+                f" {format_time(rows_until)}; rows name missing files if any were written in between"
+                f"{remedy if rows_until - moment <= _FEW_TURNS_MS else ''}"
             )
         elif wanted is None or moment >= wanted - _NEGLIGIBLE_MS:
             continue
