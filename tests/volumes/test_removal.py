@@ -50,7 +50,7 @@ def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(monkeypatch, cu
         volume = SimpleNamespace(name=name, node="n1", copies=[], spans=[RestorableSpan(since=0, is_wal=is_wal)])
         return remove.RemovalPlan(volume=volume, node=None, inventory=SimpleNamespace(live_nodes={"n1"}))
 
-    monkeypatch.setattr(remove.BackupNodes, "catch_up", lambda *_: current)
+    monkeypatch.setattr(remove.BackupNodes, "catch_up", lambda _, project, nodes, doomed: {*current} & {*doomed})
     lines = []
     plans = [plan("shop/db", is_wal=True), plan("shop/media", is_wal=False)]
     try:

@@ -37,7 +37,7 @@ def perform(node: Node, request: Request) -> Response:
         case "list" if node.config_file.exists():
             return _list(node)
         case "catch-up":
-            return Response(current=maintenance.catch_up(node, request.volume))
+            return Response(current=maintenance.catch_up(node, request.volume, request.doomed))
         case "notes":
             return Response(notes=restore.read_notes(node.target(request.volume)))
         case "try-logins" if request.trial is not None:

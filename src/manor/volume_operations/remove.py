@@ -137,7 +137,8 @@ def back_up_last_writes(access: VolumeAccess, plans: Sequence[RemovalPlan], *, i
     if not volumes:
         return
     project = volumes[0].name.partition("/")[0]
-    current = BackupNodes(access).catch_up(project, {volume.node for volume in volumes if volume.node})
+    nodes = {volume.node for volume in volumes if volume.node}
+    current = BackupNodes(access).catch_up(project, nodes, [volume.name for volume in volumes])
     behind = [volume.name for volume in volumes if volume.name not in current and not volume.spans[-1].is_wal]
     if not behind:
         return

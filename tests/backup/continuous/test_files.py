@@ -2,6 +2,7 @@
 
 import os
 import time
+from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import msgspec
@@ -16,6 +17,7 @@ from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.spool import Diverged, Spool
 from manor.backup.node import now_ms
 from manor.http.errors import HttpProblem
+from manor.model.backup_status import Continuity
 from manor.model.wal_copies import WalChunk
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
@@ -101,6 +103,23 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
     assert (last.time, last.gap_since, listed[-1].generation) == (generation - 1, 0, generation)
     data = restore.fetch(node, with_later_files(first, listed[1:], moment), tmp_path / "fetched").data
     assert sorted(os.listdir(data)) == ["during the restore", "early"]
+
+
+@pytest.mark.slow
+def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_that_takes(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
+    pin_volume(node)
+    turn_on(node)
+    (node.target(KEY).path / "upload").touch()
+    node.update_status(KEY, continuity=Continuity(every_s=3600))
+    assert maintenance.catch_up(node, "shop") == []
+    with ThreadPoolExecutor(1) as pool:
+        with node.locked(KEY, wait=False):  # by another backup
+            current = pool.submit(maintenance.catch_up, node, "shop", [KEY])
+            assert not wait([current], timeout=1).done
+        assert current.result() == [KEY]
+    assert maintenance.catch_up(node, "shop", [KEY]) == [KEY]
+    assert len(list_continuous(node.restic()).increments) == 2, "also without a change"
 
 
 @pytest.mark.parametrize("crashing", ["__init__", "_maintain"])

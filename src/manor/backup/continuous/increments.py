@@ -53,15 +53,16 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
         return self.checked_at if time - self.checked_at > _OVERDUE_AFTER_RESTS * 1000 * self.rest_s else 0
 
 
-def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
+def back_up_changes(node: Node, key: str, *, is_streamable: bool, is_last: bool = False) -> Increment:
     """Take an increment unless the last one is still current. `is_streamable`: leave PostgreSQL to its stream.
 
-    Raises ManorError, OSError, and BlockingIOError if a backup or restore of the volume is running.
+    A volume's last increment is taken even so, to tell a restore that nothing later is missing.
+    It waits for a running backup or restore, at which any other raises BlockingIOError. Raises ManorError, OSError.
     """
     began_at = time.monotonic()
     now = now_ms()
     file = node.directory_of(key) / _STATE_FILE
-    with take.working_on(node, key, wait=False) as work:
+    with take.working_on(node, key, wait=is_last) as work:
         target = node.target(key)
         if is_streamable and POSTGRES in find_servers(target.path).values():
             return Increment()
@@ -73,7 +74,7 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool) -> Increment:
         if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
             redis.save(target, pid, only_changes=True)
         fingerprint = _fingerprint(node, target, pin)
-        if fingerprint != state.fingerprint or not fingerprint:
+        if is_last or fingerprint != state.fingerprint or not fingerprint:
             # The number survives the loss of the state, and a clock that is set back.
             sequence = max(state.sequence + 1, now)
             snapshot = replace(take.describe(node, target), sequence=sequence, gap_since=state.gap_until(now))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
@@ -68,8 +69,11 @@ def upload_silent_copies(node: Node) -> bool:
     return True
 
 
-def catch_up(node: Node, project: str) -> list[str]:
-    """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current."""
+def catch_up(node: Node, project: str, doomed: Collection[str] = ()) -> list[str]:
+    """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current.
+
+    A volume whose increment would be slow, or would have to wait for another backup, only gets one if it is `doomed`.
+    """
     if not node.config_file.exists() or not node.config().window_s:
         return []
     pins = node.schedule().pins
@@ -89,10 +93,13 @@ def catch_up(node: Node, project: str) -> list[str]:
         time.sleep(0.1)
     current = []
     for key, continuity in own.items():
-        is_quick = continuity is not None and not continuity.is_wal and continuity.every_s <= 2 * increments.EVERY_S
-        if is_quick and continuity is not None and node.target(key).path.exists():
+        if continuity is None or continuity.is_wal or not node.target(key).path.exists():
+            continue
+        is_last = key in doomed
+        if is_last or continuity.every_s <= 2 * increments.EVERY_S:
             with contextlib.suppress(BlockingIOError):
-                if increments.back_up_changes(node, key, is_streamable=not continuity.obstacle).protected_until:
+                taken = increments.back_up_changes(node, key, is_streamable=not continuity.obstacle, is_last=is_last)
+                if taken.protected_until:
                     current.append(key)
     return current
 
