@@ -176,7 +176,7 @@ def _describe_previous_cluster(snapshots: Sequence[BackupSnapshot], chosen: Back
     if last is None or last.time > chosen.time or now - last.time >= RECOVERY_WITHIN_MS:
         return []
     return [
-        f"{short_id(chosen)} is this cluster's own backup of {chosen.volume}; to finish a migration,"
+        f"{short_id(chosen)} is this cluster's own backup of {chosen.volume}; if you are moving from another cluster,"
         f" `--from-cluster {last.cluster[:8]}` uses that cluster's last one, of {format_time(last.time)}"
     ]
 

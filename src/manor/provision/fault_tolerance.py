@@ -8,7 +8,7 @@ def fault_tolerance(nodes: int) -> str | None:
     if nodes == 1:
         return (
             "one node survives crashes and reboots, but not the loss of its disk; "
-            "for that, set up off-site backups with `manor backup enable`"
+            "then only off-site backups (`manor backup`) bring your data back"
         )
     if nodes == 2:
         return (

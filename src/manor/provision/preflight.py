@@ -56,7 +56,7 @@ class Facts:
 
 
 def gather_facts(remote: Remote, interface: str | None, display: Display, peer: str = "") -> Facts:
-    display.node(remote.login, "looking")
+    display.node(remote.login, "checking its system")
     unmet = find_unmet(remote, display)  # first, because it waits for cloud-init
     began = time.time()
     facts = parse_facts(remote.login, remote.run(FACTS_SCRIPT, interface or "", peer), (began + time.time()) / 2)

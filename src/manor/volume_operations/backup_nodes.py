@@ -46,11 +46,15 @@ _LATER_OPERATIONS: Final = {
     "notes": Feature.CONTINUOUS_BACKUPS,
     "try-logins": Feature.CONTINUOUS_BACKUPS,
 }
-_SLOW_OPERATIONS: Final = {
-    "back-up": "the backup",
-    "drill": "the drill",
-    "stage": "the restore",
-    "catch-up": "the latest writes",
+_AWAITED: Final = {
+    "init": "the repository",
+    "check": "the repository",
+    "list": "the list of backups",
+    "list-stored": "the list of backups",
+    "back-up": "the backup of {volume}",
+    "drill": "the drill of {volume}",
+    "stage": "the restore of {volume}",
+    "catch-up": "the latest writes of {volume}",
 }
 
 
@@ -59,8 +63,7 @@ def call(remote: Remote, request: Request) -> Response:
     send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
     if request.snapshot is not None and request.snapshot.needs_continuous_backups:
         send = dataclasses.replace(send, needs=Feature.CONTINUOUS_BACKUPS)
-    task = _SLOW_OPERATIONS.get(request.operation)
-    awaited = f"{task} of {request.volume}" if task else "the backups"
+    awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume)
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = send(remote, request)
     if response.failure is not None:

@@ -44,7 +44,7 @@ def check_cluster(snapshot: HealthSnapshot) -> Iterator[Problem]:
             Kind.NO_LEADER,
             "critical",
             f"{cause}, so nothing is scheduled and the state of services is unknown",
-            remedy=f"Instances keep running. {remedy}",
+            remedy=f"Running instances are not stopped. {remedy}",
             command=("manor", "doctor"),
         )
     elif not snapshot.from_leader:

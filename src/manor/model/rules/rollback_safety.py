@@ -109,7 +109,7 @@ def _doubts(role: RoleRound, update: Update) -> Iterator[str]:
         yield f"{partner.name} would be rolled back with it"
     for daemon in sorted({*role.changed_daemons(update.source), *role.changed_daemons(update.target)}):
         if daemon in role.state.databases:
-            yield f"the database {daemon} has changed"
+            yield f"the database server {daemon} has a new image or settings"
     for name in (*role.changed_daemons(update.target), *update_commands(role)):
         gained = set(written_volumes(role, update.target, name)) - _all_written_volumes(role, update.source)
         if gained:

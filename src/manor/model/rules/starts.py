@@ -82,7 +82,7 @@ def describe_initialization(role: RoleRound, daemon: str) -> str:
     elif role.state.version in role.state.left_data and not role.state.left_data[role.state.version].doubt:
         return f"{daemon} of {role.incoming_version} to become ready"
     else:
-        reason = "this image is new to its volume"
+        reason = "it may be setting up or migrating the files in its volume"
     return f"{daemon} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role.name}` aborts"
 
 
