@@ -1,5 +1,6 @@
 """A real PostgreSQL comes back as it was at any moment, and its stream never harms it."""
 
+import contextlib
 import os
 import random
 import signal
@@ -28,8 +29,17 @@ FILL = "create table if not exists filler (n int); insert into filler select gen
 
 
 def processes_named(database, name):
-    pids = process.descendants(process.parent(database.machine.pid("shop/app.0")))
-    return [pid for pid in pids if Path(f"/proc/{pid}/comm").read_text().strip() == name]
+    found = []
+    for pid in process.descendants(process.parent(database.machine.pid("shop/app.0"))):
+        with contextlib.suppress(OSError):  # it has ended
+            found += [pid] * (Path(f"/proc/{pid}/comm").read_text().strip() == name)
+    return found
+
+
+def kill_named(database, name):
+    for pid in processes_named(database, name):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def problems(database):
@@ -99,8 +109,7 @@ def test_random_restarts_moves_and_power_losses_keep_every_moment(machine, node,
 
     def lose_power():
         database.kill_service()
-        for pid in processes_named(database, "postgres"):
-            os.kill(pid, signal.SIGKILL)
+        kill_named(database, "postgres")
         machine.stop()
         for state in node.directory.glob(f"volumes/{KEY}/streams/*/state.json"):
             state.write_text(state.read_text().replace(process.boot_id(), "an earlier boot"))
@@ -110,8 +119,7 @@ def test_random_restarts_moves_and_power_losses_keep_every_moment(machine, node,
         database.start_service()
 
     def kill_receiver():
-        for pid in processes_named(database, "pg_receivewal"):
-            os.kill(pid, signal.SIGKILL)
+        kill_named(database, "pg_receivewal")
 
     def go_back():
         nonlocal rows
