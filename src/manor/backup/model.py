@@ -108,6 +108,7 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     restored: bool = False  # the volume's content came from an earlier backup
     volume_id: str = ""  # this and the generation are those of the volume's pin; older releases record neither
     generation: int = 0
+    origin: int = 0  # that of its pin
     size: int | None = None  # in bytes: of the volume on disk, or of a stored file
     mount: MountRecord | None = None  # that of its pin
     release: str = ""  # whose migrations the data has seen; empty if unknown
@@ -137,6 +138,10 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     def point_time(self) -> int:
         """The time by which a restore point names it."""
         return self.recorded_time if self.later_files is None else self.later_files.moment
+
+    def continues(self, earlier: BackupSnapshot) -> bool:
+        """Return whether only services have changed the volume since an earlier backup, on whichever nodes."""
+        return self.generation == earlier.generation or 0 < self.origin <= earlier.generation
 
     def is_misdated(self, now: int) -> bool:
         return abs(self.recorded_time - self.time) > CLOCK_TOLERANCE_MS or is_future(self.recorded_time, now)

@@ -171,6 +171,8 @@ def tags_of(snapshot: BackupSnapshot, kind: str = BACKUP_TAG) -> list[str]:
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
     tags += [f"volume-id={snapshot.volume_id}", f"generation={snapshot.generation}"]
     tags.append(f"sequence={snapshot.sequence}")
+    if snapshot.origin:
+        tags.append(f"origin={snapshot.origin}")
     if snapshot.gap_since:
         tags.append(f"gap-since={snapshot.gap_since}")
     if snapshot.size is not None:
@@ -209,6 +211,7 @@ def snapshot_of(listed: Listed) -> BackupSnapshot:
         spare="spare" in tags,
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
+        origin=int(tags.get("origin", 0)),
         sequence=int(tags.get("sequence", 0)),
         gap_since=int(tags.get("gap-since", 0)),
         size=int(tags["size"]) if "size" in tags else None,

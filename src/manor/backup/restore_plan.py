@@ -372,6 +372,9 @@ def _choose(
     if choice.snapshot is None:
         return None
     published = facts.published_point(source, choice.snapshot)
+    if request.at is not None:
+        point = None if published is None else published.point
+        continuous_plan.refuse_other_content(choice.snapshot, facts.continuous, request.at, point)
     if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot
     if request.at is None and published.point.is_replaced:

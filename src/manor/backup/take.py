@@ -102,6 +102,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         restored=status.restored or (pin is not None and pin.restored),
         volume_id="" if pin is None else pin.id,
         generation=0 if pin is None else pin.generation,
+        origin=0 if pin is None else pin.origin,
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),

@@ -152,6 +152,13 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         """Return when the generation began. That is the generation itself, unless a clock has been wrong."""
         return self.began_ts or self.ts
 
+    @property
+    def origin(self) -> int:
+        """Return the generation in which it was created or last got other content; 0 if unknown. A move keeps it."""
+        if self.fill is not None:
+            return self.fill.generation
+        return 0 if self.restored else self.created_ts
+
     def has_arrived_since(self, ts: int) -> bool:
         """Return whether it has changed its node at that time or later."""
         if not self.arrivals:

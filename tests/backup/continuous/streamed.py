@@ -37,7 +37,7 @@ def turn_on(node, window_s=86_400):
 def pin_volume(node, generation=1):
     """Add the volume's pin to the schedule."""
     schedule = node.schedule()
-    pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first"}}
+    pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first", "created_ts": 1}}
     schedule.setdefault("state", {})["_cluster"] = {"volumes": pins}
     written = node.schedule_file.with_suffix(".new")
     written.write_bytes(msgspec.json.encode({"data": schedule}))

@@ -119,7 +119,7 @@ def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_tha
             assert not wait([current], timeout=1).done
         assert current.result() == [KEY]
     assert maintenance.catch_up(node, "shop", [KEY]) == [KEY]
-    assert len(list_continuous(node.restic()).increments) == 2, "also without a change"
+    assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"
 
 
 @pytest.mark.parametrize("crashing", ["__init__", "_maintain"])

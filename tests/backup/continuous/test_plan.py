@@ -1,5 +1,6 @@
 """Which moment a restore reaches, what it says about that, and what expires."""
 
+import re
 from datetime import datetime
 
 import pytest
@@ -16,6 +17,7 @@ from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
 from manor.volume_operations.release_times import moment_before
 from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
+from manor.volumes.transitions import Event, begin_generation, create
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
 
 MEDIA = "shop/media"
@@ -201,6 +203,31 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     [warning] = plan(cluster, at=13 * HOUR + 300_000).warnings
     assert "`--at 1970-01-01T13:00:00Z`" in warning and plan(cluster, at=13 * HOUR).warnings == []
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
+
+
+@pytest.mark.parametrize(("event", "later"), [(Event.MOVED, "b13"), (Event.FILLED, None), (Event.ADOPTED, None)])
+def test_files_are_completed_across_a_move_but_not_from_other_content(event, later):
+    first = create(MEDIA, "a", HOUR)
+    second = begin_generation(first, event, "b", 12 * HOUR)
+    cluster = facts([], {MEDIA: second}, continuous=Listing(increments=[increment(6, first), increment(13, second)]))
+    [step] = plan(cluster, at=11 * HOUR).steps
+    assert (step.snapshot.id, step.snapshot.later_files and step.snapshot.later_files.snapshot) == ("a6", later)
+
+
+@pytest.mark.parametrize("is_wal", [False, True])
+@pytest.mark.parametrize("event", ["was created again", "got other content"])
+def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(event, is_wal):
+    key = DATA if is_wal else MEDIA
+    old = create(key, "a", HOUR)
+    new = create(key, "a", 10 * HOUR) if "created" in event else begin_generation(old, Event.FILLED, "a", 10 * HOUR)
+    listing = Listing(increments=[increment(6, old), increment(13, new)])
+    if is_wal:
+        listing = joined(streamed("old", 5, 6, old), streamed("new", 13, 14, new))
+    cluster = facts([], {key: new}, continuous=listing)
+    with pytest.raises(UnclearChoice, match=f"{key} {event} at 1970-01-01T10:00:00Z") as refusal:
+        plan(cluster, at=12 * HOUR)
+    advised = [parse_time(text) for text in re.findall(r"`--at (\S+)`", str(refusal.value))]
+    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [10 * HOUR, HOUR]
 
 
 def test_a_database_with_increments_names_the_writes_that_a_moment_lacks():

@@ -58,6 +58,14 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     return found
 
 
+def beginnings(listing: Listing) -> Iterator[BackupSnapshot]:
+    """Yield the increments, and each usable base dated at the first moment that it can restore."""
+    yield from listing.increments
+    for pieces in listing.streams().values():
+        for reach in _usable_bases(listing, pieces):
+            yield replace(reach.snapshot, time=reach.base.time)
+
+
 def before_departures(
     listing: Listing, at: int | None, arrivals: Mapping[str, Sequence[Arrival]]
 ) -> Iterator[BackupSnapshot]:
@@ -104,11 +112,11 @@ def spans(listing: Listing) -> list[Span]:
     for pieces in listing.streams().values():
         stream = pieces[0].stream
         ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
-        beginnings: dict[int, int] = {}
+        since_by_end: dict[int, int] = {}
         departure = _departure(stream, seen[stream.volume, stream.cluster])
         for base, _, until, _ in _usable_bases(listing, pieces):
             end = departure if departure is not None and base.time < departure < until else until
-            beginnings.setdefault(end, base.time)
+            since_by_end.setdefault(end, base.time)
         found += [
             Span(
                 volume=stream.volume,
@@ -119,7 +127,7 @@ def spans(listing: Listing) -> list[Span]:
                 id=stream.id[:8],
                 snapshot_ids=ids,
             )
-            for until, since in beginnings.items()
+            for until, since in since_by_end.items()
         ]
     increments: dict[tuple[str, str, str], list[BackupSnapshot]] = {}
     for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):

@@ -7,12 +7,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.backup.continuous import moments
 from manor.backup.continuous.model import Listing
 from manor.backup.history import UnclearChoice, format_time
 from manor.backup.model import BackupSnapshot, LaterFiles
 from manor.backup.sets import FILES
 from manor.model.views.events import Period
-from manor.volumes.pin import VolumePin
+from manor.volumes.pin import RestorePoint, VolumePin
 
 _NEGLIGIBLE_MS: Final = 2000
 # A volume whose last increment is older has probably not changed since, so giving up rows would gain nothing.
@@ -21,7 +22,7 @@ _FEW_TURNS_MS: Final = 15 * 60_000
 
 def with_later_files(chosen: BackupSnapshot, later: Sequence[BackupSnapshot], at: int) -> BackupSnapshot:
     """Return a backup of files, completed up to `at` from the next one if increments cover that time."""
-    following = next((snapshot for snapshot in later if snapshot.generation == chosen.generation), None)
+    following = next((snapshot for snapshot in later if snapshot.continues(chosen)), None)
     if following is None or (chosen.method, following.method) != (FILES, FILES):
         return chosen
     if not (chosen.is_continuous or following.is_continuous):
@@ -43,6 +44,24 @@ def refuse_replaced(newest: BackupSnapshot, cluster: str, pin: VolumePin | None)
             f"{newest.volume} was set back, and got other data on {format_time(pin.fill.generation)}, of which there"
             " is no backup; see `manor backup list`, and choose with --at or --snapshot"
         )
+
+
+def refuse_other_content(chosen: BackupSnapshot, listing: Listing, at: int, point: RestorePoint | None) -> None:
+    """Raise UnclearChoice if the volume got other content between `chosen` and `at`, and its first backup is later.
+
+    If a restore point names that content, the backup that it came from is used instead.
+    """
+    later = (one for one in moments.beginnings(listing.of_volume(chosen.volume)) if one.cluster == chosen.cluster)
+    unsaved = (one for one in later if chosen.generation < one.origin <= at < one.time)
+    first = min(unsaved, key=lambda snapshot: snapshot.time, default=None)
+    if first is None or (point is not None and point.generation == first.origin):
+        return
+    event = "got other content" if first.volume_id == chosen.volume_id else "was created again"
+    raise UnclearChoice(
+        f"{chosen.volume} {event} at {format_time(first.origin)}, and was first backed up after {format_time(at)};"
+        f" `--at {format_time(first.time + 999)}` restores that backup,"
+        f" and `--at {format_time(first.origin - 1)}` the earlier content"
+    )
 
 
 def describe_shortfalls(
