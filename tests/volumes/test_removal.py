@@ -1,12 +1,15 @@
 """Deleting a volume deletes what was set aside of it, on every node. Nodes are directories."""
 
+import contextlib
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
+from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.provision.remote import RemoteFailed
 from manor.volume_operations import remove
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
@@ -42,23 +45,39 @@ class ReportingNodes(Nodes):
         remove.run_removal(self, plan, print)
 
 
+@pytest.mark.parametrize("is_forced", [False, True])
 @pytest.mark.parametrize(
-    ("current", "is_forced", "outcome"), [(["shop/media"], False, ""), ([], False, "error"), ([], True, "warning")]
+    ("has_spans", "response", "behind"),
+    [
+        (True, ["shop/media"], ""),
+        (True, [], "shop/media"),
+        (True, RemoteFailed("no SSH"), "shop/media"),
+        (False, [], ""),
+        (False, RemoteFailed("no SSH"), ""),
+        (False, BackupFailed("other", "the repository is unreachable"), "shop/db, shop/media"),
+    ],
 )
-def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(monkeypatch, current, is_forced, outcome):
+def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(monkeypatch, has_spans, response, behind, is_forced):
     def plan(name, is_wal):
-        volume = SimpleNamespace(name=name, node="n1", copies=[], spans=[RestorableSpan(since=0, is_wal=is_wal)])
-        return remove.RemovalPlan(volume=volume, node=None, inventory=SimpleNamespace(live_nodes={"n1"}))
+        spans = [RestorableSpan(since=0, is_wal=is_wal)] * has_spans
+        volume = SimpleNamespace(name=name, node="n1", copies=[], spans=spans, lost=False)
+        return remove.RemovalPlan(volume=volume, node=None, inventory=None)
 
-    monkeypatch.setattr(remove.BackupNodes, "catch_up", lambda _, project, nodes, doomed: {*current} & {*doomed})
-    lines = []
+    def call(_, node, request):
+        asked.append((node, request.doomed))
+        if isinstance(response, Exception):
+            raise response
+        return SimpleNamespace(current=response)
+
+    monkeypatch.setattr(remove.BackupNodes, "call", call)
+    asked, lines = [], []
     plans = [plan("shop/db", is_wal=True), plan("shop/media", is_wal=False)]
-    try:
+    problem = f"the backups of {behind} may lack"
+    with pytest.raises(ManorError, match=problem) if behind and not is_forced else contextlib.nullcontext():
         remove.back_up_last_writes(SimpleNamespace(say=lines.append), plans, is_forced=is_forced)
-    except ManorError as error:
-        lines.append(f"error: {error}")
-    assert [line.partition(":")[0] for line in lines] == [outcome] * bool(outcome)
-    assert all("the backups of shop/media may lack" in line for line in lines)
+    assert asked == [("n1", ["shop/db", "shop/media"])]
+    assert any(problem in line for line in lines) == (bool(behind) and is_forced)
+    assert behind or not lines
 
 
 def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(tmp_path, monkeypatch, capsys):

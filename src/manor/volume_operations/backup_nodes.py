@@ -137,12 +137,12 @@ class BackupNodes:
                 snapshots.append(replace(file, cluster=listing.id, restored=file.volume_id in restored))
         return replace(listing, snapshots=snapshots)
 
-    def catch_up(self, project: str, nodes: Collection[str], doomed: Collection[str] = ()) -> list[str]:
+    def catch_up(self, project: str, nodes: Collection[str]) -> list[str]:
         """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
 
         def catch_up_on(node: str) -> list[str]:
             try:
-                return self.call(node, Request(operation="catch-up", volume=project, doomed=list(doomed))).current
+                return self.call(node, Request(operation="catch-up", volume=project)).current
             except NodeTooOld:
                 return []
             except ManorError as error:

@@ -11,6 +11,8 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
+from manor.backup.model import BackupFailed
+from manor.backup.protocol import Request
 from manor.client import changes
 from manor.client.conditions.volumes import (
     copies_unlisted,
@@ -132,20 +134,34 @@ def back_up_last_writes(access: VolumeAccess, plans: Sequence[RemovalPlan], *, i
 
     Raises ManorError if that does not succeed, or only warns if `is_forced`. WAL is still uploaded after the deletion.
     """
-    volumes = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.inventory.live_nodes]
-    volumes = [volume for volume in volumes if volume.spans]
-    if not volumes:
-        return
-    project = volumes[0].name.partition("/")[0]
-    nodes = {volume.node for volume in volumes if volume.node}
-    current = BackupNodes(access).catch_up(project, nodes, [volume.name for volume in volumes])
-    behind = [volume.name for volume in volumes if volume.name not in current and not volume.spans[-1].is_wal]
+    by_node: dict[str, list[VolumeInfo]] = defaultdict(list)
+    for plan in plans:
+        if plan.forgets_pin and plan.volume.node and not plan.volume.lost:
+            by_node[plan.volume.node].append(plan.volume)
+    behind = [key for node, volumes in sorted(by_node.items()) for key in _back_up_on(access, node, volumes)]
     if not behind:
         return
     problem = f"the backups of {', '.join(behind)} may lack the last writes"
     if not is_forced:
         raise ManorError(f"no volume was deleted, because {problem}; try again, or add --yes to give those up")
     access.say(f"warning: {problem}")
+
+
+def _back_up_on(access: VolumeAccess, node: str, volumes: Sequence[VolumeInfo]) -> list[str]:
+    """Return the volumes whose last writes may be in no backup. Only the node knows of backups that have just begun."""
+    keys = [volume.name for volume in volumes]
+    incremental = [volume.name for volume in volumes if volume.spans and not volume.spans[-1].is_wal]
+    request = Request(operation="catch-up", volume=keys[0].partition("/")[0], doomed=keys)
+    try:
+        current = BackupNodes(access).call(node, request).current
+    except BackupFailed as error:
+        access.say(f"warning: {error}")
+        return keys
+    except ManorError as error:  # as for a token without SSH, or an older node
+        if incremental:
+            access.say(f"warning: {error}")
+        return incremental
+    return [key for key in incremental if key not in current]
 
 
 def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str], None]) -> None:

@@ -118,6 +118,7 @@ def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_tha
             current = pool.submit(maintenance.catch_up, node, "shop", [KEY])
             assert not wait([current], timeout=1).done
         assert current.result() == [KEY]
+    node.update_status(KEY, continuity=None)  # as just after `manor backup enable`
     assert maintenance.catch_up(node, "shop", [KEY]) == [KEY]
     assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"
 

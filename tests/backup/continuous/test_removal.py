@@ -1,6 +1,7 @@
 """On a real node, a volume that is deleted by mistake comes back with its last writes."""
 
 import json
+import re
 
 import pytest
 
@@ -37,7 +38,9 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
         manor("setup", *cluster.names)
         manor("deploy")
         manor("exec", "web", "sh", "-c", "echo > /media/early")
-        manor("backup", "enable", "/var/backups/manor", "--drill-schedule=never")
+        key_file = tmp_path / "key"
+        enabled = manor("backup", "enable", "/var/backups/manor", "--drill-schedule=never")
+        key_file.write_text(re.search(r"recovery key: (\w+)", enabled)[1])
         wait_until(has_increments, "the first increment", within_s=300, tolerate=NODE_ERRORS)
         manor("exec", "web", "sh", "-c", "echo > /media/late")
         assert "warning" not in manor("down", "-v", "--yes")
@@ -45,3 +48,12 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
         manor("backup", "restore", "shop")
         manor("deploy")
         assert manor("exec", "web", "busybox", "ls", "/media").split() == ["at-the-stop", "early", "late"]
+
+        # Also if the continuous backup has only just begun.
+        manor("backup", "disable", "--yes")
+        manor("exec", "web", "sh", "-c", "echo > /media/while-off")
+        manor("backup", "enable", "/var/backups/manor", "--key-file", str(key_file))
+        assert "warning" not in manor("down", "-v", "--yes")
+        manor("backup", "restore", "shop")
+        manor("deploy")
+        assert "while-off" in manor("exec", "web", "busybox", "ls", "/media").split()

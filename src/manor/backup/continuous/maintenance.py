@@ -13,6 +13,7 @@ from manor.backup.continuous.model import BASE, Listing
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.streamer import CATCH_UP_FILE, SPOOLS
 from manor.backup.leader_contact import is_cut_off
+from manor.backup.methods import is_excluded
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree
 
@@ -72,7 +73,7 @@ def upload_silent_copies(node: Node) -> bool:
 def catch_up(node: Node, project: str, doomed: Collection[str] = ()) -> list[str]:
     """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current.
 
-    A volume whose increment would be slow, or would have to wait for another backup, only gets one if it is `doomed`.
+    An increment that would take long is skipped. With `doomed`, just those volumes get one, at any cost.
     """
     if not node.config_file.exists() or not node.config().window_s:
         return []
@@ -91,17 +92,26 @@ def catch_up(node: Node, project: str, doomed: Collection[str] = ()) -> list[str
     deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
     while any(request.exists() for request in requests) and time.monotonic() < deadline:
         time.sleep(0.1)
+    if doomed:
+        return [key for key in doomed if key in pins and pins[key].host == node.name and _back_up_last(node, key)]
     current = []
     for key, continuity in own.items():
-        if continuity is None or continuity.is_wal or not node.target(key).path.exists():
-            continue
-        is_last = key in doomed
-        if is_last or continuity.every_s <= 2 * increments.EVERY_S:
+        is_quick = continuity is not None and not continuity.is_wal and continuity.every_s <= 2 * increments.EVERY_S
+        if is_quick and continuity is not None and node.target(key).path.exists():
             with contextlib.suppress(BlockingIOError):
-                taken = increments.back_up_changes(node, key, is_streamable=not continuity.obstacle, is_last=is_last)
-                if taken.protected_until:
+                if increments.back_up_changes(node, key, is_streamable=not continuity.obstacle).protected_until:
                     current.append(key)
     return current
+
+
+def _back_up_last(node: Node, key: str) -> bool:
+    """Take a volume's last increment, even if it has had none, unless its WAL is stored. Return whether it got one."""
+    target = node.target(key)
+    continuity = node.status(key).continuity
+    is_streamed = continuity is not None and continuity.is_wal and continuity.protected_until is not None
+    if is_streamed or is_excluded(target) or not target.path.exists():
+        return False
+    return increments.back_up_changes(node, key, is_streamable=False, is_last=True).protected_until is not None
 
 
 def remove_leftovers(node: Node) -> None:
