@@ -169,7 +169,7 @@ class Operations:
             raise ManorError(describe(operation))
         volumes = ", ".join(operation.volumes)
         for key in operation.volumes:
-            changes.made(key, f"did not finish, but the data of {volumes} is in place after {operation.reason}")
+            changes.made(key, f"the data of {volumes} is in place after {operation.reason}")
         return operation
 
     def _wait(self, id: str) -> Operation:
