@@ -37,7 +37,10 @@ def perform(node: Node, request: Request) -> Response:
         case "list" if node.config_file.exists():
             return _list(node)
         case "catch-up":
-            return Response(current=maintenance.catch_up(node, request.volume, request.doomed))
+            projects = [request.volume] if request.volume else {key.partition("/")[0] for key in node.statuses()}
+            return Response(
+                current=[key for name in projects for key in maintenance.catch_up(node, name, request.doomed)]
+            )
         case "notes":
             return Response(notes=restore.read_notes(node.target(request.volume)))
         case "try-logins" if request.trial is not None:

@@ -33,7 +33,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         "try-logins",
     ]
     repository: Repository | None = None  # of `init` and `check`
-    volume: str = ""  # of `catch-up`: a project
+    volume: str = ""  # of `catch-up`: a project, or all
     doomed: list[str] = []  # of `catch-up`: volumes that are about to be deleted
     set_id: str = ""  # of `back-up`
     snapshot: BackupSnapshot | None = None

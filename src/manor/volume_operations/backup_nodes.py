@@ -63,7 +63,7 @@ def call(remote: Remote, request: Request) -> Response:
     send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
     if request.snapshot is not None and request.snapshot.needs_continuous_backups:
         send = dataclasses.replace(send, needs=Feature.CONTINUOUS_BACKUPS)
-    awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume)
+    awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume or "all volumes")
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = send(remote, request)
     if response.failure is not None:

@@ -1,7 +1,8 @@
-"""On a real node, a volume that is deleted by mistake comes back with its last writes."""
+"""On a real node, a volume comes back with its last writes before it was deleted, or backups were disabled."""
 
 import json
 import re
+from datetime import UTC, datetime
 
 import pytest
 
@@ -49,11 +50,17 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
         manor("deploy")
         assert manor("exec", "web", "busybox", "ls", "/media").split() == ["at-the-stop", "early", "late"]
 
-        # Also if the continuous backup has only just begun.
+        wait_until(has_increments, "the restored volume's backup", within_s=300, tolerate=NODE_ERRORS)
+        manor("exec", "web", "sh", "-c", "echo > /media/before-off")
         manor("backup", "disable", "--yes")
-        manor("exec", "web", "sh", "-c", "echo > /media/while-off")
+        disabled_at = datetime.now(UTC).isoformat()
+        manor("exec", "web", "busybox", "mv", "/media/before-off", "/media/while-off")
+
+        # The continuous backup has only just begun again.
         manor("backup", "enable", "/var/backups/manor", "--key-file", str(key_file))
         assert "warning" not in manor("down", "-v", "--yes")
         manor("backup", "restore", "shop")
         manor("deploy")
         assert "while-off" in manor("exec", "web", "busybox", "ls", "/media").split()
+        manor("backup", "restore", "shop", "--at", disabled_at, "--yes")
+        assert "before-off" in manor("exec", "web", "busybox", "ls", "/media").split()

@@ -9,6 +9,7 @@ import os
 import re
 import secrets
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -201,8 +202,18 @@ def _save_key(directory: Path, key: str) -> Path:
 def disable(context: Context) -> None:
     if not context.options.yes:
         raise ManorError("the nodes will forget the recovery key; check that you have it, and confirm with --yes")
-    _store(context, survey_cluster(SshNodes(context.cluster), context.cluster.file), None)
+    survey = survey_cluster(SshNodes(context.cluster), context.cluster.file)
+    in_parallel(partial(_upload_latest_writes, context), [survey.logins[name] for name in survey.configured])
+    _store(context, survey, None)
     print("backups are disabled; the repository keeps the existing ones")
+
+
+def _upload_latest_writes(context: Context, login: str) -> None:
+    """Have a node complete its continuous backups. A failure only warns, since it may be why they are disabled."""
+    try:
+        call(context.cluster.remote(login), Request(operation="catch-up"))
+    except ManorError as error:
+        context.warn(f"the repository may lack the latest writes: {error}")
 
 
 def _store(context: Context, survey: Survey, config: BackupConfig | None) -> None:
