@@ -371,10 +371,12 @@ def _choose(
     plan.warnings += choice.warnings
     if choice.snapshot is None:
         return None
+    if request.at is not None and not is_future(request.at, facts.now):
+        volume = facts.inventory.volumes.get(source)
+        is_live = choice.snapshot.cluster == facts.id and volume is not None and not volume.lost
+        pin = facts.pins.get(source) if is_live else None
+        continuous_plan.refuse_other_content(choice.snapshot, facts.continuous, request.at, pin)
     published = facts.published_point(source, choice.snapshot)
-    if request.at is not None:
-        point = None if published is None else published.point
-        continuous_plan.refuse_other_content(choice.snapshot, facts.continuous, request.at, point)
     if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot
     if request.at is None and published.point.is_replaced:

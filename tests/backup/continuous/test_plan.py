@@ -219,15 +219,22 @@ def test_files_are_completed_across_a_move_but_not_from_other_content(event, lat
 def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(event, is_wal):
     key = DATA if is_wal else MEDIA
     old = create(key, "a", HOUR)
-    new = create(key, "a", 10 * HOUR) if "created" in event else begin_generation(old, Event.FILLED, "a", 10 * HOUR)
-    listing = Listing(increments=[increment(6, old), increment(13, new)])
+    origin = 10 * HOUR + 500
+    new = create(key, "a", origin) if "created" in event else begin_generation(old, Event.FILLED, "a", origin)
+    before = increment(6, old)
+    listing = Listing(increments=[before, increment(13, new)])
     if is_wal:
         listing = joined(streamed("old", 5, 6, old), streamed("new", 13, 14, new))
     cluster = facts([], {key: new}, continuous=listing)
     with pytest.raises(UnclearChoice, match=f"{key} {event} at 1970-01-01T10:00:00Z") as refusal:
         plan(cluster, at=12 * HOUR)
     advised = [parse_time(text) for text in re.findall(r"`--at (\S+)`", str(refusal.value))]
-    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [10 * HOUR, HOUR]
+    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [origin, HOUR]
+
+    unsaved = facts([], {key: new}, continuous=streamed("old", 5, 6, old) if is_wal else Listing(increments=[before]))
+    with pytest.raises(UnclearChoice, match=f"{key} {event} .* it has none yet, and `--at 1970-01-01T09:59:59Z`"):
+        plan(unsaved, at=12 * HOUR)
+    assert plan(unsaved, at=parse_time("now")).steps[0].snapshot.origin == HOUR
 
 
 def test_a_database_with_increments_names_the_writes_that_a_moment_lacks():

@@ -13,7 +13,7 @@ from manor.backup.history import UnclearChoice, format_time
 from manor.backup.model import BackupSnapshot, LaterFiles
 from manor.backup.sets import FILES
 from manor.model.views.events import Period
-from manor.volumes.pin import RestorePoint, VolumePin
+from manor.volumes.pin import VolumePin
 
 _NEGLIGIBLE_MS: Final = 2000
 # A volume whose last increment is older has probably not changed since, so giving up rows would gain nothing.
@@ -46,21 +46,26 @@ def refuse_replaced(newest: BackupSnapshot, cluster: str, pin: VolumePin | None)
         )
 
 
-def refuse_other_content(chosen: BackupSnapshot, listing: Listing, at: int, point: RestorePoint | None) -> None:
-    """Raise UnclearChoice if the volume got other content between `chosen` and `at`, and its first backup is later.
+def refuse_other_content(chosen: BackupSnapshot, listing: Listing, at: int, pin: VolumePin | None) -> None:
+    """Raise UnclearChoice if the volume got other content between `chosen` and `at`, which no backup has by then.
 
-    If a restore point names that content, the backup that it came from is used instead.
+    `pin` is that of the live volume, whose content may have no backup at all.
     """
-    later = (one for one in moments.beginnings(listing.of_volume(chosen.volume)) if one.cluster == chosen.cluster)
-    unsaved = (one for one in later if chosen.generation < one.origin <= at < one.time)
-    first = min(unsaved, key=lambda snapshot: snapshot.time, default=None)
-    if first is None or (point is not None and point.generation == first.origin):
+    known = [one for one in moments.beginnings(listing.of_volume(chosen.volume)) if one.cluster == chosen.cluster]
+    volume_ids = {one.origin: one.volume_id for one in known}
+    if pin is not None and chosen.is_continuous:
+        volume_ids[pin.origin] = pin.id
+    origin = max((origin for origin in volume_ids if chosen.generation < origin <= at), default=None)
+    if origin is None:
         return
-    event = "got other content" if first.volume_id == chosen.volume_id else "was created again"
+    first = min((one.time for one in known if one.origin == origin), default=None)
+    if first is not None and first <= at:  # it was passed over for a reason of its own
+        return
+    event = "got other content" if volume_ids[origin] == chosen.volume_id else "was created again"
+    later = "it has none yet" if first is None else f"`--at {format_time(first)}` restores its first one"
     raise UnclearChoice(
-        f"{chosen.volume} {event} at {format_time(first.origin)}, and was first backed up after {format_time(at)};"
-        f" `--at {format_time(first.time + 999)}` restores that backup,"
-        f" and `--at {format_time(first.origin - 1)}` the earlier content"
+        f"{chosen.volume} {event} at {format_time(origin)}, and has no backup from then to {format_time(at)}; {later},"
+        f" and `--at {format_time(origin - 1000)}` restores the earlier content"  # `--at` includes its whole second
     )
 
 
