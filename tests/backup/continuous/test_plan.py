@@ -237,6 +237,15 @@ def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(ev
     assert plan(unsaved, at=parse_time("now")).steps[0].snapshot.origin == HOUR
 
 
+def test_a_moment_just_after_a_restore_is_not_taken_for_the_restored_one():
+    old = create(MEDIA, "a", HOUR)
+    point = RestorePoint(backup_ts=3 * HOUR, generation=10 * HOUR)
+    new = replace(begin_generation(old, Event.FILLED, "a", 10 * HOUR), restore_point=point)
+    listing = Listing(increments=[increment(3, old), increment(6, old), increment(13, new)])
+    with pytest.raises(UnclearChoice, match="`--at 1970-01-01T13:00:00Z` restores its first one"):
+        plan(facts([], {MEDIA: new}, continuous=listing), at=12 * HOUR)
+
+
 def test_a_database_with_increments_names_the_writes_that_a_moment_lacks():
     increments = [taken(hour, method="paused", is_continuous=True, sequence=hour) for hour in (6, 13)]
     cluster = facts([], {DATA: pin()}, continuous=Listing(increments=increments))
