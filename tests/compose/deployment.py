@@ -102,10 +102,19 @@ class Deployer:
 
     def manor(self, project, *words, status=0):
         """Run a command and return its output, or its errors if it is meant to fail. `status=None` accepts any."""
+        done = self.complete(project, *words, status=status)
+        return done.stderr if status else done.stdout
+
+    def warnings(self, project, *words):
+        """Run a command that must succeed, and return its warnings."""
+        done = self.complete(project, *words)
+        return [line for line in (done.stdout + done.stderr).splitlines() if "warning" in line]
+
+    def complete(self, project, *words, status=0):
         command, environ = [self.program, *words], os.environ | self.environ
         done = subprocess.run(command, cwd=project, env=environ, input="", capture_output=True, text=True)
         assert status in (None, done.returncode), done.stdout + done.stderr
-        return done.stderr if status else done.stdout
+        return done
 
     def get_through_tunnel(self, target, path):
         """Return the body of an HTTP response from `PROJECT/SERVICE:PORT`."""

@@ -1,19 +1,18 @@
 """Deleting a volume deletes what was set aside of it, on every node. Nodes are directories."""
 
-import contextlib
+import itertools
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from manor.backup.model import BackupFailed
 from manor.config.errors import ManorError
 from manor.features import Feature
-from manor.provision.remote import RemoteFailed
+from manor.http.client import Refused
+from manor.model.responses import LastBackup
 from manor.volume_operations import remove
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
-from manor.volumes.pin import RestorableSpan
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle
 from tests.volume_operations.test_volumes import KEY, Nodes
 
@@ -22,6 +21,21 @@ pytestmark = pytest.mark.system
 
 class ReportingNodes(Nodes):
     """n1 has the volume, and is older than the others."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self.agent.send = self.send
+        self.features = {"n1": []}
+        self.last_backups = itertools.repeat(404)
+        self.attempts = []
+
+    def send(self, method, path, body, into):
+        assert (path, body["volume"]) == ("/v1/last_backup?node=n1", KEY)
+        assert self.data("n1").exists()
+        self.attempts.append(body["attempt"])
+        if isinstance(response := next(self.last_backups), int):
+            raise Refused("refused", response, {})
+        return response
 
     def get(self, path, into=object):
         if path == "/v1/whoami":
@@ -32,7 +46,7 @@ class ReportingNodes(Nodes):
 
     def report(self, host):
         sandboxes = {"site": {"volumes": ["data"] * self.data(host).exists()}}
-        features = [] if host == "n1" else msgspec.to_builtins(list(Feature))
+        features = msgspec.to_builtins(self.features.get(host, list(Feature)))
         return {"id": host, "hostname": host, "at": 0, "sandboxes": sandboxes, "features": features}
 
     def set_aside(self, host, name):
@@ -40,49 +54,49 @@ class ReportingNodes(Nodes):
         (volume.hidden(".replicating") / "customers").mkdir(parents=True)
         return volume.set_aside(volume.hidden(".replicating"))
 
+    def remove_site(self):
+        assert answer_to(self.play, role="site", action="remove")["ok"]
+        settle(self.play)
+
+    def plan(self, node=None):
+        return remove.plan_removal(fetch_inventory(self), remove.RemoveRequest(name=KEY, node=node))
+
     def remove(self, node=None):
-        plan = remove.plan_removal(fetch_inventory(self), remove.RemoveRequest(name=KEY, node=node))
-        remove.run_removal(self, plan, print)
+        remove.run_removal(self, self.plan(node), print)
 
 
-@pytest.mark.parametrize("is_forced", [False, True])
+@pytest.fixture
+def nodes(tmp_path, monkeypatch):
+    monkeypatch.setattr(remove, "fetch_storage", lambda _: SimpleNamespace(enabled=False, pool=None))
+    return ReportingNodes(tmp_path)
+
+
 @pytest.mark.parametrize(
-    ("has_spans", "response", "behind"),
+    ("responses", "features", "cause"),
     [
-        (True, ["shop/media"], ""),
-        (True, [], "shop/media"),
-        (True, RemoteFailed("no SSH"), "shop/media"),
-        (False, [], ""),
-        (False, RemoteFailed("no SSH"), ""),
-        (False, BackupFailed("other", "the repository is unreachable"), "shop/db, shop/media"),
+        ([409, LastBackup(running=True), LastBackup()], list(Feature), ""),
+        ([LastBackup(error="the repository is unreachable")], list(Feature), "the repository is unreachable"),
+        ([404], list(Feature), "a node has an older manor"),
+        ([404], [], ""),
     ],
 )
-def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(monkeypatch, has_spans, response, behind, is_forced):
-    def plan(name, is_wal):
-        spans = [RestorableSpan(since=0, is_wal=is_wal)] * has_spans
-        volume = SimpleNamespace(name=name, node="n1", copies=[], spans=spans, lost=False)
-        return remove.RemovalPlan(volume=volume, node=None, inventory=None)
-
-    def call(_, node, request):
-        asked.append((node, request.doomed))
-        if isinstance(response, Exception):
-            raise response
-        return SimpleNamespace(current=response)
-
-    monkeypatch.setattr(remove.BackupNodes, "call", call)
-    asked, lines = [], []
-    plans = [plan("shop/db", is_wal=True), plan("shop/media", is_wal=False)]
-    problem = f"the backups of {behind} may lack"
-    with pytest.raises(ManorError, match=problem) if behind and not is_forced else contextlib.nullcontext():
-        remove.back_up_last_writes(SimpleNamespace(say=lines.append), plans, is_forced=is_forced)
-    assert asked == [("n1", ["shop/db", "shop/media"])]
-    assert any(problem in line for line in lines) == (bool(behind) and is_forced)
-    assert behind or not lines
+def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, responses, features, cause):
+    nodes.last_backups = itertools.cycle(responses)
+    nodes.features["n1"] = features
+    nodes.remove_site()
+    problem = f"the last writes to {KEY} could not be backed up: {cause}"
+    if cause:
+        with pytest.raises(ManorError, match=problem):
+            remove.run_removals(nodes, [nodes.plan()], print, is_forced=False)
+        assert nodes.data("n1").exists() and KEY in nodes.pins()
+    nodes.remove()
+    assert not nodes.data("n1").exists()
+    assert (problem in capsys.readouterr().out) == bool(cause)
+    assert len(nodes.attempts) == (2 if cause else len(responses))
+    assert len(set(nodes.attempts)) == (2 if cause else 1)
 
 
-def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(remove, "fetch_storage", lambda _: SimpleNamespace(enabled=False, pool=None))
-    nodes = ReportingNodes(tmp_path)
+def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(nodes, tmp_path, capsys):
     kept = nodes.set_aside("n2", "data")
     of_another_volume = nodes.set_aside("n2", "data.1")
     for directory in (".incoming/data/data", ".shipped/data/replaced/1"):
@@ -91,8 +105,8 @@ def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(tmp_path, monk
     nodes.remove("n2")
     assert kept.exists() and not nodes.data("n2").exists()
 
-    assert answer_to(nodes.play, role="site", action="remove")["ok"]
-    settle(nodes.play)
+    assert not nodes.attempts
+    nodes.remove_site()
     nodes.remove()
     assert not nodes.data("n1").exists()
     assert list(tmp_path.rglob("customers")) == [of_another_volume / "customers"]

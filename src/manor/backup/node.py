@@ -65,6 +65,9 @@ class Node:
         except msgspec.MsgspecError as error:
             raise ManorError(f"{self.config_file}:1:1: {error}; run `manor backup enable` again") from error
 
+    def has_continuous_backups(self) -> bool:
+        return self.config_file.exists() and bool(self.config().window_s)
+
     def restic(self, repository: Repository | None = None) -> Restic:
         return Restic(repository or self.config().repository, self._private())
 

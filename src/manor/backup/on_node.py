@@ -38,9 +38,7 @@ def perform(node: Node, request: Request) -> Response:
             return _list(node)
         case "catch-up":
             projects = [request.volume] if request.volume else {key.partition("/")[0] for key in node.statuses()}
-            return Response(
-                current=[key for name in projects for key in maintenance.catch_up(node, name, request.doomed)]
-            )
+            return Response(current=[key for name in projects for key in maintenance.catch_up(node, name)])
         case "notes":
             return Response(notes=restore.read_notes(node.target(request.volume)))
         case "try-logins" if request.trial is not None:

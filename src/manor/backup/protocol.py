@@ -34,7 +34,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     ]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""  # of `catch-up`: a project, or all
-    doomed: list[str] = []  # of `catch-up`: volumes that are about to be deleted
     set_id: str = ""  # of `back-up`
     snapshot: BackupSnapshot | None = None
     transfer: str = ""

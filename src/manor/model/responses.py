@@ -601,6 +601,13 @@ class Ok(Struct, frozen=True, kw_only=True):
     ok: bool = True
 
 
+class LastBackup(Struct, frozen=True, kw_only=True):
+    """The state of the backup that precedes a volume's deletion."""
+
+    running: bool = False
+    error: str | None = None
+
+
 class CurrentSchedule(Struct, frozen=True, kw_only=True):
     hash: str  # empty until the node has one
 

@@ -11,8 +11,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlencode
 
-from manor.backup.model import BackupFailed
-from manor.backup.protocol import Request
 from manor.client import changes
 from manor.client.conditions.volumes import (
     copies_unlisted,
@@ -30,8 +28,8 @@ from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.evidence import gather_evidence
+from manor.volume_operations.last_backup import back_up_last_writes
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
 from manor.volume_operations.premises import Finding, check_copies_unused, check_copy_stale, describe_copies
@@ -129,49 +127,39 @@ def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:
     return removal
 
 
-def back_up_last_writes(access: VolumeAccess, plans: Sequence[RemovalPlan], *, is_forced: bool) -> None:
-    """Bring the continuous backups of one project's unused volumes up to date, because those outlive them.
-
-    Raises ManorError if that does not succeed, or only warns if `is_forced`. WAL is still uploaded after the deletion.
-    """
-    by_node: dict[str, list[VolumeInfo]] = defaultdict(list)
-    for plan in plans:
-        if plan.forgets_pin and plan.volume.node and not plan.volume.lost:
-            by_node[plan.volume.node].append(plan.volume)
-    behind = [key for node, volumes in sorted(by_node.items()) for key in _back_up_on(access, node, volumes)]
-    if not behind:
-        return
-    problem = f"the backups of {', '.join(behind)} may lack the last writes"
-    if not is_forced:
-        raise ManorError(f"no volume was deleted, because {problem}; try again, or add --yes to give those up")
-    access.say(f"warning: {problem}")
-
-
-def _back_up_on(access: VolumeAccess, node: str, volumes: Sequence[VolumeInfo]) -> list[str]:
-    """Return the volumes whose last writes may be in no backup. Only the node knows of backups that have just begun."""
-    keys = [volume.name for volume in volumes]
-    incremental = [volume.name for volume in volumes if volume.spans and not volume.spans[-1].is_wal]
-    request = Request(operation="catch-up", volume=keys[0].partition("/")[0], doomed=keys)
-    try:
-        current = BackupNodes(access).call(node, request).current
-    except BackupFailed as error:
-        access.say(f"warning: {error}")
-        return keys
-    except ManorError as error:  # as for a token without SSH, or an older node
-        if incremental:
-            access.say(f"warning: {error}")
-        return incremental
-    return [key for key in incremental if key not in current]
-
-
 def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str], None]) -> None:
-    """Delete the copies, and wait until no node lists them. Raises ManorError."""
-    key = plan.volume.name
-    current = replace(plan, volume=find_volume(fetch_inventory(access), key))
+    """Carry out one plan, as `manor volumes remove --yes` does. Raises ManorError."""
+    run_removals(access, [plan], report, is_forced=True)
+
+
+def run_removals(
+    access: VolumeAccess, plans: Sequence[RemovalPlan], report: Callable[[str], None], *, is_forced: bool
+) -> None:
+    """Complete the volumes' continuous backups, delete the copies, and wait until no node lists them.
+
+    Raises ManorError. If a backup fails, nothing is deleted, unless `is_forced`.
+    """
+    for plan in plans:
+        _require_current(access, plan)
+    removals = [check_removal(access, plan) for plan in plans]
+    live = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.live_hosts]
+    back_up_last_writes(access, [volume for volume in live if not volume.lost], is_forced=is_forced)
+    for plan, removal in zip(plans, removals, strict=True):
+        _require_current(access, plan)  # a backup can take hours
+        _delete_copies(access, plan, removal, report)
+
+
+def _require_current(access: VolumeAccess, plan: RemovalPlan) -> None:
+    current = replace(plan, volume=find_volume(fetch_inventory(access), plan.volume.name))
     if plan.is_stale and not current.is_stale:
         raise ManorError(f"nothing was changed, because the copy on {plan.node} is no longer stale")
     require_unused(access, current)
-    removal = check_removal(access, plan)
+
+
+def _delete_copies(
+    access: VolumeAccess, plan: RemovalPlan, removal: VolumeRemoval, report: Callable[[str], None]
+) -> None:
+    key = plan.volume.name
     if plan.forgets_pin:
         with changes.attempt(key, f"the cluster has forgotten {key}; repeat the command to delete what is left of it"):
             access.apply(ForgetVolume(volume=key))
@@ -185,7 +173,10 @@ def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str],
             report(f"{host} is dead and keeps its copy")
     if not plan.is_stale:
         _delete_earlier_content(access, removal, plan)
-    changes.forget(key)
+    if plan.node is None:
+        changes.made(key, f"the volume {key} is deleted")
+    else:
+        changes.forget(key)
     unlisted = partial(copies_unlisted, key, plan.live_hosts, plan.is_stale)
     access.connection.wait(unlisted, within_s=math.inf, every_s=0.2, needs_leader=False)
 

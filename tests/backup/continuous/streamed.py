@@ -99,6 +99,9 @@ class Streamed(Database):
     def restore_to(self, at):
         snapshot = max(self.replays(at), key=lambda one: (one.generation, one.time))
         assert at is None or snapshot.time == at
+        self.restore_from(snapshot)
+
+    def restore_from(self, snapshot):
         restore.stage(self.node, snapshot, KEY, "transfer")
         self.machine.stop()
         Volume(self.node.target(KEY).path).activate("transfer")

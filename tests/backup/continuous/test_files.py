@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from manor.backup import daemon, paused_copy, restore
 from manor.backup.continuous import increments, maintenance, moments, second_copy, service
+from manor.backup.continuous.last_writes import store_last_writes
 from manor.backup.continuous.model import Base, Stream
 from manor.backup.continuous.plan import with_later_files
 from manor.backup.continuous.repository import list_continuous
@@ -115,11 +116,11 @@ def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_tha
     assert maintenance.catch_up(node, "shop") == []
     with ThreadPoolExecutor(1) as pool:
         with node.locked(KEY, wait=False):  # by another backup
-            current = pool.submit(maintenance.catch_up, node, "shop", [KEY])
+            current = pool.submit(store_last_writes, node, KEY)
             assert not wait([current], timeout=1).done
-        assert current.result() == [KEY]
+        current.result()
     node.update_status(KEY, continuity=None)  # as just after `manor backup enable`
-    assert maintenance.catch_up(node, "shop", [KEY]) == [KEY]
+    store_last_writes(node, KEY)
     assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from manor.backup import drill, restore
 from manor.backup.continuous import moments, replay
+from manor.backup.continuous.last_writes import store_last_writes
 from manor.backup.model import BackupFailed
 from manor.backup.node import now_ms
 from manor.kernel import process
@@ -254,3 +255,26 @@ def test_a_database_that_cannot_stream_says_why_and_gets_increments(machine, nod
     wait_until(lambda: database.listing().increments, "an increment", tolerate=NODE_ERRORS)
     assert database.listing().increments[0].method == "paused"
     assert problems(database) is None
+
+
+@pytest.mark.parametrize("is_stream_behind", [False, True])
+def test_a_deleted_database_gets_an_increment_if_its_stream_lacks_writes(machine, node, request, is_stream_behind):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service()
+    database.wait_until_covered()
+    if is_stream_behind:
+        database.kill_service()
+        kill_named(database, "pg_receivewal")
+    database.query("insert into t values (1)")
+    machine.stop()
+    if is_stream_behind:
+        database.start_service()
+    store_last_writes(node, KEY)
+
+    latest = max(moments.candidates(database.listing(), None), key=lambda snapshot: snapshot.time)
+    assert (latest.replay is None) == is_stream_behind
+    database.kill_service()
+    database.start()
+    database.query("delete from t")
+    database.restore_from(latest)
+    assert database.rows() == [0, 1]

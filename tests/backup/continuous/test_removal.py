@@ -8,6 +8,8 @@ import pytest
 
 from tests.compose.deployment import Deployer
 from tests.demo.snapshot import installed_machines
+from tests.docs.previews import ACCOUNT
+from tests.docs.procedures import Computer
 from tests.vagga.oci_images import busybox_layer, write_layout
 from tests.waiting import NODE_ERRORS, wait_until
 
@@ -38,13 +40,18 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
 
         manor("setup", *cluster.names)
         manor("deploy")
+        cluster.run("node1", "sh", "-ec", ACCOUNT)
+        runner = Computer(cluster, tmp_path / "runner", project)
+        runner.environment["MANOR_SSH_COMMAND"] += " -oControlPath=none"
+        token = manor("token", "create", "ci", "--role=deployer", "--project=shop", "--delete-volumes")
+        runner.environment["VERWALTER_TOKEN"] = token.strip()
         manor("exec", "web", "sh", "-c", "echo > /media/early")
         key_file = tmp_path / "key"
         enabled = manor("backup", "enable", "/var/backups/manor", "--drill-schedule=never")
         key_file.write_text(re.search(r"recovery key: (\w+)", enabled)[1])
         wait_until(has_increments, "the first increment", within_s=300, tolerate=NODE_ERRORS)
         manor("exec", "web", "sh", "-c", "echo > /media/late")
-        assert "warning" not in manor("down", "-v", "--yes")
+        assert not user.warnings(project, "down", "-v", "--yes")
 
         manor("backup", "restore", "shop")
         manor("deploy")
@@ -56,9 +63,9 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
         disabled_at = datetime.now(UTC).isoformat()
         manor("exec", "web", "busybox", "mv", "/media/before-off", "/media/while-off")
 
-        # The continuous backup has only just begun again.
+        # The continuous backup has only just begun again, and the user is not root on the node.
         manor("backup", "enable", "/var/backups/manor", "--key-file", str(key_file))
-        assert "warning" not in manor("down", "-v", "--yes")
+        assert "warning" not in runner.manor("down", "-v", "--yes", "--cluster", "deploy@node1").stderr
         manor("backup", "restore", "shop")
         manor("deploy")
         assert "while-off" in manor("exec", "web", "busybox", "ls", "/media").split()

@@ -5,12 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.config.errors import ManorError
 from manor.http.errors import HttpProblem
 from manor.kernel.files import write_whole
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
+from manor.model.responses import LastBackup
 from manor.trust.keys import generate_key
 from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
-from manor.verwalter.api.volume_deletion import VolumeDeletion
+from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion
 from tests.verwalter.cluster import Cluster, with_sandbox
 from tests.waiting import wait_until
 
@@ -80,3 +82,31 @@ def test_a_shared_sandbox_and_an_unpinned_volume_in_use_are_refused():
         deletion.scope(request)
     with pytest.raises(HttpProblem, match="used by site/db"):
         asyncio.run(deletion.delete(request))
+
+
+def test_a_last_backup_outlasts_its_request_and_never_counts_for_a_later_attempt(monkeypatch):
+    monkeypatch.setattr("manor.verwalter.api.volume_deletion._RESPOND_WITHIN_S", 0.01)
+    schedule = SimpleNamespace(data={"state": {"_cluster": {"volumes": {"site/data": {"host": "n1", "ts": 1}}}}})
+    runs = []
+
+    async def back_up(sandbox, name):
+        runs.append(asyncio.Future())
+        await runs[-1]
+
+    backups = LastBackups(SimpleNamespace(transport=SimpleNamespace(stable=schedule)), back_up)
+
+    async def take(attempt):
+        body = {"volume": "site/data", "attempt": attempt}
+        return await backups.take(SimpleNamespace(identity=None, json=lambda: body))
+
+    async def scenario():
+        assert [(await take(attempt)).running for attempt in "aab"] == [True] * 3
+        assert len(runs) == 1
+        runs[0].set_result(None)
+        assert (await take("b")).running
+        assert await take("a") == LastBackup()
+        assert (await take("b")).running
+        runs[1].set_exception(ManorError("the repository is full"))
+        assert await take("b") == LastBackup(error="the repository is full")
+
+    asyncio.run(scenario())

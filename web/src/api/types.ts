@@ -34,6 +34,7 @@ export type Responses = {
   "/v1/actions": Record<string, Record<string, unknown>>
   "/v1/render": Ok
   "/v1/forget_role": Ok
+  "/v1/last_backup": LastBackup
   "/v1/delete_volume": Ok
   "/v1/restore": Restored
   "/v1/resign": Ok
@@ -474,6 +475,11 @@ export type KilledServer = {
   instance: string
   volume: string
   grace_s: number
+}
+
+export type LastBackup = {
+  running: boolean
+  error: string | null
 }
 
 export type Leader = {

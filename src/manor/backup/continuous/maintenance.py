@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
@@ -13,7 +12,6 @@ from manor.backup.continuous.model import BASE, Listing
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.streamer import CATCH_UP_FILE, SPOOLS
 from manor.backup.leader_contact import is_cut_off
-from manor.backup.methods import is_excluded
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree
 
@@ -70,17 +68,8 @@ def upload_silent_copies(node: Node) -> bool:
     return True
 
 
-def catch_up(node: Node, project: str, doomed: Collection[str] = ()) -> list[str]:
-    """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current.
-
-    An increment that would take long is skipped. With `doomed`, just those volumes get one, at any cost.
-    """
-    if not node.config_file.exists() or not node.config().window_s:
-        return []
-    pins = node.schedule().pins
-    statuses = node.statuses()
-    own = {key: status.continuity for key, status in statuses.items() if key.partition("/")[0] == project}
-    own = {key: continuity for key, continuity in own.items() if key in pins and pins[key].host == node.name}
+def upload_wal(node: Node, project: str) -> None:
+    """Upload the WAL that this node has of a project, and wait up to a minute for that."""
     # A stream that has just ended, as after a move, may still be uploading.
     streamed = node.directory.glob(f"volumes/{project}/*/{SPOOLS}/*")
     requests = {spool.parent.with_name(CATCH_UP_FILE) for spool in streamed}
@@ -92,26 +81,28 @@ def catch_up(node: Node, project: str, doomed: Collection[str] = ()) -> list[str
     deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
     while any(request.exists() for request in requests) and time.monotonic() < deadline:
         time.sleep(0.1)
-    if doomed:
-        return [key for key in doomed if key in pins and pins[key].host == node.name and _back_up_last(node, key)]
+
+
+def catch_up(node: Node, project: str) -> list[str]:
+    """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current.
+
+    An increment that would take long is skipped.
+    """
+    if not node.has_continuous_backups():
+        return []
+    upload_wal(node, project)
+    pins = node.schedule().pins
     current = []
-    for key, continuity in own.items():
-        is_quick = continuity is not None and not continuity.is_wal and continuity.every_s <= 2 * increments.EVERY_S
-        if is_quick and continuity is not None and node.target(key).path.exists():
+    for key, status in node.statuses().items():
+        continuity = status.continuity
+        is_own = key.partition("/")[0] == project and key in pins and pins[key].host == node.name
+        if not is_own or continuity is None or continuity.is_wal:
+            continue
+        if continuity.every_s <= 2 * increments.EVERY_S and node.target(key).path.exists():
             with contextlib.suppress(BlockingIOError):
                 if increments.back_up_changes(node, key, is_streamable=not continuity.obstacle).protected_until:
                     current.append(key)
     return current
-
-
-def _back_up_last(node: Node, key: str) -> bool:
-    """Take a volume's last increment, even if it has had none, unless its WAL is stored. Return whether it got one."""
-    target = node.target(key)
-    continuity = node.status(key).continuity
-    is_streamed = continuity is not None and continuity.is_wal and continuity.protected_until is not None
-    if is_streamed or is_excluded(target) or not target.path.exists():
-        return False
-    return increments.back_up_changes(node, key, is_streamable=False, is_last=True).protected_until is not None
 
 
 def remove_leftovers(node: Node) -> None:

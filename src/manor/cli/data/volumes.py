@@ -40,12 +40,11 @@ from manor.volume_operations.premises import check_copy_exists
 from manor.volume_operations.remove import (
     RemoveRequest,
     VolumeRemoval,
-    back_up_last_writes,
     check_removal,
     inspect_removal,
     plan_removal,
     require_unused,
-    run_removal,
+    run_removals,
 )
 from manor.volume_operations.save import SaveRequest, save_volume
 from manor.volume_operations.submission import describe, has_succeeded
@@ -202,8 +201,7 @@ class Volumes:
         if not options.yes:
             effect = f"This will delete {plan.subject} on {', '.join(plan.hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=plan.volume.name)
-        back_up_last_writes(self._access, [plan], is_forced=options.yes)
-        run_removal(self._access, plan, print)
+        run_removals(self._access, [plan], print, is_forced=options.yes)
 
     def check_removal(self, name: str, node: str | None = None) -> VolumeRemoval:
         """Raise ManorError unless this user may delete the volume, or its copy on one node."""

@@ -38,11 +38,10 @@ from manor.volume_operations.lookup import fetch_inventory
 from manor.volume_operations.remove import (
     RemovalPlan,
     RemoveRequest,
-    back_up_last_writes,
     check_removal,
     inspect_removal,
     plan_removal,
-    run_removal,
+    run_removals,
 )
 
 
@@ -100,10 +99,7 @@ def _down(context: Context) -> None:
             for name in doomed:
                 check_removal(access, _plan_removal(access, name))
             remove_project(context.agent, project, keeps_volumes=not options.volumes, is_running=context.is_running)
-        back_up_last_writes(access, [_plan_removal(access, name) for name in doomed], is_forced=options.yes)
-        for name in doomed:
-            run_removal(access, _plan_removal(access, name), print)
-            changes.made(name, f"the volume {name} is deleted")
+        run_removals(access, [_plan_removal(access, name) for name in doomed], print, is_forced=options.yes)
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:

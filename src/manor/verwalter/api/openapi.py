@@ -72,6 +72,12 @@ OPERATIONS: Final = {
     "/v1/actions": Operation("Actions that no round has handled yet", dict[str, dict[str, Any]]),
     "/v1/render": Operation("Render roles again", models.Ok, "node", {"roles": ["site"]}),
     "/v1/forget_role": Operation("Forget an orphaned role", models.Ok, "node", {"role": "site"}),
+    "/v1/last_backup": Operation(
+        "Complete the continuous backup of an unused volume",
+        models.LastBackup,
+        "node",
+        {"volume": "shop/data", "attempt": "5e1f"},
+    ),
     "/v1/delete_volume": Operation(
         "Delete one node's copy of a forgotten volume", models.Ok, "node", {"volume": "shop/data"}
     ),

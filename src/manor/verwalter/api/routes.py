@@ -33,7 +33,7 @@ from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.redacted_responses import redacting
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.scopes import role_in_body, roles_in_body
-from manor.verwalter.api.volume_deletion import VolumeDeletion
+from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
@@ -94,6 +94,7 @@ def routes(
     sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
     listeners = ListenerHandlers(lambda: Path(node.settings.lithos.master), queries.schedule_or_empty)
     deletion = VolumeDeletion(node, deployer.delete_volume)
+    last_backups = LastBackups(node, deployer.back_up_last_writes)
 
     def origins(request: Request) -> dict[str, Origin | None]:
         return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
@@ -133,6 +134,7 @@ def routes(
         Route("GET", "/v1/actions", redacted(leader(lambda _request: rounds.actions.documents()))),
         Route("POST", "/v1/render", anywhere(actions.render), "o", scope=roles_in_body),
         Route("POST", "/v1/forget_role", anywhere(actions.forget_role), "o", scope=role_in_body),
+        Route("POST", "/v1/last_backup", anywhere(last_backups.take), "o", scope=last_backups.scope),
         Route("POST", "/v1/delete_volume", anywhere(deletion.delete), "d", scope=deletion.scope),
         Route("POST", "/v1/restore", leader(blocking(actions.restore)), "a"),
         Route("POST", "/v1/resign", leader(actions.resign), "a"),

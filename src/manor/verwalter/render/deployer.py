@@ -65,6 +65,7 @@ JOB_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,200}")  # it becomes pa
 RESTART_AFTER_S: Final = 1.0  # of a renderer that died
 RESULT_LOST: Final = 125  # exit status of `lithos_cmd --resume`
 DELETE_WITHIN_S: Final = 3600.0
+_LAST_BACKUP_WITHIN_S: Final = 86_400.0
 MEASURE_WITHIN_S: Final = 60.0  # a stopping daemon waits for it
 STOP_WITHIN_S: Final = 90_000.0  # above the longest `kill-timeout`
 BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -664,12 +665,16 @@ class Deployer:
         """Return a volume's bytes on disk, which only root can measure. Raises ManorError, OSError."""
         return (await self._on_volume("measure", sandbox, volume, MEASURE_WITHIN_S)).size
 
+    async def back_up_last_writes(self, sandbox: str, volume: str) -> None:
+        """Complete a volume's continuous backup, if it has one. Raises ManorError, OSError."""
+        await self._on_volume("last_backup", sandbox, volume, _LAST_BACKUP_WITHIN_S)
+
     async def delete_volume(self, sandbox: str, volume: str) -> None:
         """Delete this node's copy of a volume. Raises ManorError, also if a process has it mounted, and OSError."""
         await self._on_volume("delete_volume", sandbox, volume, DELETE_WITHIN_S)
 
     async def _on_volume(
-        self, kind: Literal["measure", "delete_volume"], sandbox: str, volume: str, timeout_s: float
+        self, kind: Literal["measure", "last_backup", "delete_volume"], sandbox: str, volume: str, timeout_s: float
     ) -> RenderResult:
         order = RenderRequest(
             kind=kind,

@@ -24,7 +24,7 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to render a role, run or stop a job, back up, measure or delete a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup", "measure", "delete_volume", "stop"]
+    kind: Literal["render", "job", "clean", "backup", "measure", "last_backup", "delete_volume", "stop"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -46,7 +46,7 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
-    # measure and delete_volume, in `sandbox`
+    # measure, last_backup and delete_volume, in `sandbox`
     volume: str = ""
 
 

@@ -15,6 +15,7 @@ import re
 import select
 import signal
 import socket
+import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -208,6 +209,9 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
             return _write_backup(order, order.backup, number)
         if order.kind == "measure":
             return RenderResult(number=number, size=_find_volume(order).size())
+        if order.kind == "last_backup":
+            _back_up_last_writes(order)
+            return RenderResult(number=number)
         if order.kind == "delete_volume":
             _delete_volume(order)
             return RenderResult(number=number)
@@ -274,6 +278,14 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
     except CaptureFailed as error:
         return RenderResult(number=number, status=error.command_status or 1, error=str(error))
     return RenderResult(number=number)
+
+
+def _back_up_last_writes(order: RenderRequest) -> None:
+    """Run the backup package's program, because verwalter itself knows nothing of the repository."""
+    words = [sys.executable, "-Im", "manor.backup.continuous.last_writes", f"{order.sandbox}/{order.volume}"]
+    done = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, errors="replace", check=False)
+    if done.returncode != 0:
+        raise ManorError(done.stdout or "the backup was killed, or has crashed")
 
 
 def _delete_volume(order: RenderRequest) -> None:

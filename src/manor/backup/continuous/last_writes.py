@@ -1,0 +1,72 @@
+"""Complete the continuous backup of a volume that is about to be deleted.
+
+verwalter runs this program as root, with `SANDBOX/NAME`. It prints the cause of a failure, and then exits with 1.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from manor.backup.continuous import increments, maintenance, wal_files
+from manor.backup.continuous.model import Listing, Piece, unbroken_run
+from manor.backup.continuous.repository import list_continuous
+from manor.backup.methods import is_excluded
+from manor.backup.model import BackupFailed, failure_of
+from manor.backup.node import Node
+from manor.config.errors import ManorError
+from manor.volumes.pin import State, VolumePin
+
+
+def store_last_writes(node: Node, key: str) -> None:
+    """Take a last increment, however long that takes, unless the repository has all of the volume's WAL.
+
+    Raises ManorError, OSError.
+    """
+    if not node.has_continuous_backups():
+        return
+    pin = node.pin(key)
+    if pin is None or pin.host != node.name:
+        raise ManorError(f"{node.name} does not have the live copy")
+    target = node.target(key)
+    if is_excluded(target) or pin.state is State.AWAITING_DUMP or not target.path.exists():
+        return
+    maintenance.upload_wal(node, target.sandbox)
+    listing = list_continuous(node.restic()).of_volume(key)
+    if any(_has_all_wal(listing, pieces, target.path, pin) for pieces in listing.streams().values()):
+        return
+    increment = increments.back_up_changes(node, key, is_streamable=False, is_last=True)
+    if increment.protected_until is None:
+        raise BackupFailed("method", increment.obstacle)
+
+
+def _has_all_wal(listing: Listing, pieces: list[Piece], volume: Path, pin: VolumePin) -> bool:
+    """Return whether a stream leads from a base to the end of the WAL that is in the volume."""
+    stream = pieces[0].stream
+    if (stream.volume_id, stream.generation) != (pin.id, pin.generation):
+        return False
+    try:
+        control = wal_files.read_control(volume, stream.directory)
+        end = wal_files.server_end(volume, stream, control.checkpoint)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    if (str(control.system_id), control.timeline) != (stream.system_id, stream.timeline):
+        return False
+    for base, _ in listing.bases_of(pieces):
+        run = unbroken_run(pieces, base.redo)
+        if run and run[-1].end >= max(base.end, end):
+            return True
+    return False
+
+
+def main() -> int:
+    try:
+        store_last_writes(Node(), sys.argv[1])
+    except (ManorError, OSError) as error:
+        print(failure_of(error).text)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

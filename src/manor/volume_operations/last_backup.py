@@ -1,0 +1,59 @@
+"""Have the nodes complete the continuous backups of volumes that are about to be deleted. It needs no SSH."""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Sequence
+from urllib.parse import urlencode
+
+from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
+from manor.client.wait import Done, Failed, Outcome, Waiting, poll
+from manor.config.errors import ManorError
+from manor.features import Feature, has_feature
+from manor.http.client import Refused
+from manor.model.responses import LastBackup, NodeInfo
+from manor.model.views.volumes import VolumeInfo
+from manor.volume_operations.access import VolumeAccess
+
+
+def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, is_forced: bool) -> None:
+    """Wait for each volume's last backup. Raises ManorError if one fails, or only warns if `is_forced`."""
+    for volume in volumes:
+        try:
+            _back_up(access, volume)
+        except ManorError as error:
+            problem = f"the last writes to {volume.name} could not be backed up: {error}"
+            if not is_forced:
+                remedy = "try again, or add --yes to give them up"
+                raise ManorError(f"no volume was deleted, because {problem}; {remedy}") from error
+            access.say(f"warning: {problem}")
+
+
+def _back_up(access: VolumeAccess, volume: VolumeInfo) -> None:
+    node = volume.node or ""
+    path = f"/v1/last_backup?{urlencode({'node': node})}"
+    request = {"volume": volume.name, "attempt": secrets.token_hex(8)}
+    waiting = Waiting(f"the last backup of {volume.name}", [node])
+
+    def check(waited_s: float) -> Outcome[None]:
+        try:
+            backup = access.agent.send("POST", path, request, LastBackup)
+        except Refused as error:
+            if error.status == 409 and waited_s < RESTART_WITHIN_S:  # the node has an earlier schedule
+                return waiting
+            if error.status not in (404, 405):
+                raise
+            if volume.spans or _may_have_continuous_backups(access, node):
+                return Failed("a node has an older manor, which `manor setup` upgrades")
+            return Done(None)
+        if backup.running:
+            return waiting
+        return Done(None) if backup.error is None else Failed(backup.error)
+
+    poll(check, within_s=math.inf, every_s=SLOW_POLL_S)
+
+
+def _may_have_continuous_backups(access: VolumeAccess, node: str) -> bool:
+    info = access.connection.get("/v1/nodes", dict[str, NodeInfo]).get(node)
+    return info is None or info.report is None or has_feature(info.report, Feature.CONTINUOUS_BACKUPS)
