@@ -42,7 +42,8 @@ def pin(host="a", hour=1, id="first"):
 def taken(hour, of=None, **fields):
     of = of or pin()
     known = {"volume": DATA, "cluster": "own", "method": "paused", "volume_id": of.id, "generation": of.generation}
-    return BackupSnapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, origin=of.origin, **known | fields)
+    known |= {"origin": of.origin, "earlier_origins": of.earlier_origins}
+    return BackupSnapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields)
 
 
 def facts(snapshots, pins, now=50 * HOUR, **more):

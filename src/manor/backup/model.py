@@ -108,7 +108,8 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     restored: bool = False  # the volume's content came from an earlier backup
     volume_id: str = ""  # this and the generation are those of the volume's pin; older releases record neither
     generation: int = 0
-    origin: int = 0  # that of its pin
+    origin: int = 0  # this and the next are those of its pin
+    earlier_origins: tuple[int, ...] = ()
     size: int | None = None  # in bytes: of the volume on disk, or of a stored file
     mount: MountRecord | None = None  # that of its pin
     release: str = ""  # whose migrations the data has seen; empty if unknown

@@ -173,6 +173,8 @@ def tags_of(snapshot: BackupSnapshot, kind: str = BACKUP_TAG) -> list[str]:
     tags.append(f"sequence={snapshot.sequence}")
     if snapshot.origin:
         tags.append(f"origin={snapshot.origin}")
+    if snapshot.earlier_origins:
+        tags.append(f"earlier-origins={':'.join(map(str, snapshot.earlier_origins))}")
     if snapshot.gap_since:
         tags.append(f"gap-since={snapshot.gap_since}")
     if snapshot.size is not None:
@@ -212,6 +214,7 @@ def snapshot_of(listed: Listed) -> BackupSnapshot:
         volume_id=tags.get("volume-id", ""),
         generation=int(tags.get("generation", 0)),
         origin=int(tags.get("origin", 0)),
+        earlier_origins=tuple(int(origin) for origin in tags.get("earlier-origins", "").split(":") if origin),
         sequence=int(tags.get("sequence", 0)),
         gap_since=int(tags.get("gap-since", 0)),
         size=int(tags["size"]) if "size" in tags else None,

@@ -11,6 +11,7 @@ from manor.backup import history, sets
 from manor.backup.continuous import moments
 from manor.backup.continuous import plan as continuous_plan
 from manor.backup.continuous.model import Listing
+from manor.backup.continuous.unsaved_content import UnsavedContent, describe_nearest_moments, refuse_unsaved_content
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
 from manor.backup.model import OFF_SITE, STORED, BackupSnapshot, PublishedPoint, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
@@ -120,6 +121,14 @@ def is_selected(key: str, name: str | None) -> bool:
 
 def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     """Return which backup replaces each volume, and where. Raises NoBackup, UnclearChoice, ManorError."""
+    try:
+        return _plan(request, facts)
+    except UnsavedContent as refusal:
+        advice = describe_nearest_moments(refusal, lambda moment: _plan(replace(request, at=moment), facts))
+        raise UnclearChoice(f"{refusal}; {advice}") from None
+
+
+def _plan(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
@@ -375,7 +384,7 @@ def _choose(
         volume = facts.inventory.volumes.get(source)
         is_live = choice.snapshot.cluster == facts.id and volume is not None and not volume.lost
         pin = facts.pins.get(source) if is_live else None
-        continuous_plan.refuse_other_content(choice.snapshot, facts.continuous, request.at, pin)
+        refuse_unsaved_content(choice.snapshot, snapshots, facts.continuous, request.at, pin)
     published = facts.published_point(source, choice.snapshot)
     if published is None or (request.at is not None and request.at < published.point.generation):
         return choice.snapshot

@@ -103,6 +103,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         volume_id="" if pin is None else pin.id,
         generation=0 if pin is None else pin.generation,
         origin=0 if pin is None else pin.origin,
+        earlier_origins=() if pin is None else pin.earlier_origins,
         mount=None if pin is None else pin.mount,
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),

@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.volumes.operation import Milestone, Operation, Phase, Progress, Step
-from manor.volumes.pin import Fill, RestorePoint, VolumeLock, VolumePin
+from manor.volumes.pin import RestorePoint, VolumeLock, VolumePin
 from manor.volumes.transitions import Event, advance, begin_generation, create
 
 LEASE_MS: Final = 90_000
@@ -216,8 +216,8 @@ class Coordinator:
         if key in operation.deferred:
             return advance(pin, Event.DUMP_KEPT)
         pin = begin_generation(pin, Event.MOVED if step.source else Event.FILLED, step.target, operation.generation)
-        if key in operation.releases:
-            pin = replace(pin, fill=Fill(generation=pin.generation, release=operation.releases[key]))
+        if key in operation.releases and pin.fill is not None:
+            pin = replace(pin, fill=replace(pin.fill, release=operation.releases[key]))
         return replace(advance(pin, Event.COMMITTED, operation=id), oldest_copy=pin.generation, move_source=step.source)
 
     # After it.

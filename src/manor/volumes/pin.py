@@ -100,6 +100,7 @@ class Fill(_Record, frozen=True, kw_only=True):
 
     generation: int  # that it began
     release: str = ""  # whose migrations that content has seen; empty if unknown
+    earlier_origins: tuple[int, ...] = ()  # of the latest contents before it, which may be in no backup
 
 
 class VolumePin(_Record, frozen=True, kw_only=True):
@@ -158,6 +159,10 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         if self.fill is not None:
             return self.fill.generation
         return 0 if self.restored else self.created_ts
+
+    @property
+    def earlier_origins(self) -> tuple[int, ...]:
+        return () if self.fill is None else self.fill.earlier_origins
 
     def has_arrived_since(self, ts: int) -> bool:
         """Return whether it has changed its node at that time or later."""

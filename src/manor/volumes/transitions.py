@@ -16,6 +16,7 @@ from manor.volumes.pin import Arrival, Fill, State, VolumePin
 from manor.volumes.replication import Replication
 
 _ARRIVALS_MAX: Final = 10
+_ORIGINS_MAX: Final = 10
 
 
 class Event(Enum):
@@ -80,7 +81,8 @@ def begin_generation(pin: VolumePin, event: Event, host: str, now: int) -> Volum
     """Apply MOVED, FILLED or ADOPTED. Every copy but that on `host` is stale from now on."""
     generation = next_generation(pin, now)
     if event is not Event.MOVED:
-        pin = replace(pin, fill=Fill(generation=generation))
+        origins = tuple(filter(None, (*pin.earlier_origins, pin.origin)))
+        pin = replace(pin, fill=Fill(generation=generation, earlier_origins=origins[-_ORIGINS_MAX:]))
     if event is not Event.MOVED and pin.restore_point is not None:
         pin = replace(pin, restore_point=replace(pin.restore_point, is_replaced=True))
     arrivals = pin.arrivals

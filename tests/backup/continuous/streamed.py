@@ -34,10 +34,10 @@ def turn_on(node, window_s=86_400):
     node.config_file.write_bytes(msgspec.json.encode(config))
 
 
-def pin_volume(node, generation=1):
+def pin_volume(node, generation=1, **fields):
     """Add the volume's pin to the schedule."""
     schedule = node.schedule()
-    pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first", "created_ts": 1}}
+    pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first", "created_ts": 1, **fields}}
     schedule.setdefault("state", {})["_cluster"] = {"volumes": pins}
     written = node.schedule_file.with_suffix(".new")
     written.write_bytes(msgspec.json.encode({"data": schedule}))

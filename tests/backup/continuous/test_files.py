@@ -95,13 +95,14 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
     generation = moment + 2
     time.sleep(0.01)
     Volume(volume).activate("transfer")
-    pin_volume(node, generation)
+    pin_volume(node, generation, fill={"generation": generation, "earlier_origins": [1, 2]})
     for _ in range(2):
         increments.back_up_changes(node, KEY, is_streamable=True)
 
     listed = sorted(list_continuous(node.restic()).increments, key=lambda one: one.sequence)
     [last] = [one for one in listed[1:] if one.generation == 1]
     assert (last.time, last.gap_since, listed[-1].generation) == (generation - 1, 0, generation)
+    assert (last.earlier_origins, listed[-1].earlier_origins) == ((), (1, 2))
     data = restore.fetch(node, with_later_files(first, listed[1:], moment), tmp_path / "fetched").data
     assert sorted(os.listdir(data)) == ["during the restore", "early"]
 

@@ -202,6 +202,8 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     assert "--at" not in warning, "it would give up two hours of rows"
     [warning] = plan(cluster, at=13 * HOUR + 300_000).warnings
     assert "`--at 1970-01-01T13:00:00Z`" in warning and plan(cluster, at=13 * HOUR).warnings == []
+    [warning] = plan(cluster, at=13 * HOUR + 999).warnings
+    assert "--at" not in warning, "it would advise the same moment"
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
 
 
@@ -229,12 +231,37 @@ def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(ev
     with pytest.raises(UnclearChoice, match=f"{key} {event} at 1970-01-01T10:00:00Z") as refusal:
         plan(cluster, at=12 * HOUR)
     advised = [parse_time(text) for text in re.findall(r"`--at (\S+)`", str(refusal.value))]
-    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [origin, HOUR]
+    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [HOUR, origin]
 
     unsaved = facts([], {key: new}, continuous=streamed("old", 5, 6, old) if is_wal else Listing(increments=[before]))
-    with pytest.raises(UnclearChoice, match=f"{key} {event} .* it has none yet, and `--at 1970-01-01T09:59:59Z`"):
+    with pytest.raises(UnclearChoice, match=f"{key} {event} .* no backup since; .* `--at 1970-01-01T09:59:59Z`$"):
         plan(unsaved, at=12 * HOUR)
     assert plan(unsaved, at=parse_time("now")).steps[0].snapshot.origin == HOUR
+
+
+@pytest.mark.parametrize("witness", ["the live volume", "a later backup"])
+def test_content_that_was_replaced_before_its_first_backup_is_not_taken_for_the_one_before(witness):
+    first = create(DATA, "a", HOUR)
+    second = begin_generation(first, Event.FILLED, "a", 10 * HOUR)
+    third = begin_generation(second, Event.FILLED, "a", 12 * HOUR)
+    listing = streamed("first", 5, 10, first)
+    cluster = facts([], {DATA: third}, continuous=listing)
+    if witness == "a later backup":
+        cluster = facts([], {}, continuous=joined(listing, streamed("third", 13, 14, third)))
+    with pytest.raises(UnclearChoice, match="at 1970-01-01T10:00:00Z, and no backup has that content"):
+        plan(cluster, at=11 * HOUR)
+    with pytest.raises(UnclearChoice, match="is `--at 1970-01-01T09:59:59Z`"):
+        plan(cluster, at=12 * HOUR + 1)
+
+
+def test_the_advised_moments_suit_every_volume():
+    old = create(DATA, "a", HOUR)
+    data = begin_generation(old, Event.FILLED, "a", 10 * HOUR)
+    media = begin_generation(old, Event.FILLED, "a", 9 * HOUR)
+    streams = streamed("old", 5, 10, old), streamed("new", 12, 20, data)
+    listing = joined(*streams, increments=[increment(6, old), increment(14, media)])
+    with pytest.raises(UnclearChoice, match="is `--at 1970-01-01T08:59:59Z` or `--at 1970-01-01T14:00:00Z`"):
+        plan(facts([], {DATA: data, MEDIA: media}, continuous=listing), at=11 * HOUR)
 
 
 def test_a_moment_just_after_a_restore_is_not_taken_for_the_restored_one():
@@ -242,7 +269,7 @@ def test_a_moment_just_after_a_restore_is_not_taken_for_the_restored_one():
     point = RestorePoint(backup_ts=3 * HOUR, generation=10 * HOUR)
     new = replace(begin_generation(old, Event.FILLED, "a", 10 * HOUR), restore_point=point)
     listing = Listing(increments=[increment(3, old), increment(6, old), increment(13, new)])
-    with pytest.raises(UnclearChoice, match="`--at 1970-01-01T13:00:00Z` restores its first one"):
+    with pytest.raises(UnclearChoice, match="or `--at 1970-01-01T13:00:00Z`"):
         plan(facts([], {MEDIA: new}, continuous=listing), at=12 * HOUR)
 
 

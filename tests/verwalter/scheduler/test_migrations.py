@@ -210,3 +210,13 @@ def test_without_jobs_only_a_completed_service_is_worth_a_warning():
     schedule["state"]["site"]["completed"] = {"setup": {"entry": "setup-a", "count": 1}}
     [warning] = migration_warnings(Schedule(schedule), {KEY: ""})
     assert warning.endswith("migrate the data with `manor restart site/setup`")
+
+
+@pytest.mark.parametrize("replace", [restore, load, load_without_operations, promote])
+def test_a_pin_remembers_when_its_earlier_contents_began(play, disks, replace):
+    created = pin(play)["created_ts"]
+    load(play)
+    loaded = pin(play)["ts"]
+    settle(play)
+    replace(play, disks)
+    assert Schedule(play.schedule).pins[KEY].earlier_origins == (created, loaded)

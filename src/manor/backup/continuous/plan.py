@@ -7,7 +7,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.backup.continuous import moments
 from manor.backup.continuous.model import Listing
 from manor.backup.history import UnclearChoice, format_time
 from manor.backup.model import BackupSnapshot, LaterFiles
@@ -46,29 +45,6 @@ def refuse_replaced(newest: BackupSnapshot, cluster: str, pin: VolumePin | None)
         )
 
 
-def refuse_other_content(chosen: BackupSnapshot, listing: Listing, at: int, pin: VolumePin | None) -> None:
-    """Raise UnclearChoice if the volume got other content between `chosen` and `at`, which no backup has by then.
-
-    `pin` is that of the live volume, whose content may have no backup at all.
-    """
-    known = [one for one in moments.beginnings(listing.of_volume(chosen.volume)) if one.cluster == chosen.cluster]
-    volume_ids = {one.origin: one.volume_id for one in known}
-    if pin is not None and chosen.is_continuous:
-        volume_ids[pin.origin] = pin.id
-    origin = max((origin for origin in volume_ids if chosen.generation < origin <= at), default=None)
-    if origin is None:
-        return
-    first = min((one.time for one in known if one.origin == origin), default=None)
-    if first is not None and first <= at:  # it was passed over for a reason of its own
-        return
-    event = "got other content" if volume_ids[origin] == chosen.volume_id else "was created again"
-    later = "it has none yet" if first is None else f"`--at {format_time(first)}` restores its first one"
-    raise UnclearChoice(
-        f"{chosen.volume} {event} at {format_time(origin)}, and has no backup from then to {format_time(at)}; {later},"
-        f" and `--at {format_time(origin - 1000)}` restores the earlier content"  # `--at` includes its whole second
-    )
-
-
 def describe_shortfalls(
     chosen: Sequence[BackupSnapshot], listing: Listing, wanted: int | None, unchanged: Collection[str]
 ) -> Iterator[str]:
@@ -86,10 +62,11 @@ def describe_shortfalls(
             continue
         if snapshot.method == FILES and moment < rows_until:
             remedy = f". `--at {format_time(moment)}` gives up those rows instead"
+            is_useful = moment // 1000 < rows_until // 1000 and rows_until - moment <= _FEW_TURNS_MS
             yield (
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
                 f" {format_time(rows_until)}; rows name missing files if any were written in between"
-                f"{remedy if rows_until - moment <= _FEW_TURNS_MS else ''}"
+                f"{remedy if is_useful else ''}"
             )
         elif wanted is None or moment >= wanted - _NEGLIGIBLE_MS:
             continue

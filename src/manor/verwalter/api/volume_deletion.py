@@ -22,7 +22,7 @@ from manor.verwalter.api.scopes import role_in_body
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 
-_RESPOND_WITHIN_S: Final = 10.0
+_RESPOND_WITHIN_S: Final = 2.0
 
 
 class LastBackups:

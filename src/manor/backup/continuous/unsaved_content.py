@@ -1,0 +1,84 @@
+"""Refuse a moment at which a volume had new content that was in no backup yet, and find others that work. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+
+from manor.backup.continuous import moments
+from manor.backup.continuous.model import Listing
+from manor.backup.history import UnclearChoice, format_time
+from manor.backup.model import BackupSnapshot
+from manor.config.errors import ManorError
+from manor.volumes.pin import VolumePin
+
+
+class UnsavedContent(UnclearChoice):
+    """`earlier` is a moment before that content, and `later` that of the volume's next backup, if it has one."""
+
+    def __init__(self, text: str, *, earlier: int, later: int | None) -> None:
+        super().__init__(text)
+        self.earlier = earlier
+        self.later = later
+
+
+def refuse_unsaved_content(
+    chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot], listing: Listing, at: int, pin: VolumePin | None
+) -> None:
+    """Raise UnsavedContent if the volume got other content between `chosen` and `at`, which no backup has by then.
+
+    `snapshots` are the volume's. `pin` is that of the live volume, whose content may have no backup at all.
+    """
+    beginnings = moments.beginnings(listing.of_volume(chosen.volume))
+    known = [snapshot for snapshot in beginnings if snapshot.cluster == chosen.cluster]
+    volume_ids = {
+        origin: snapshot.volume_id for snapshot in known for origin in (*snapshot.earlier_origins, snapshot.origin)
+    }
+    if pin is not None and (known or chosen.is_continuous):
+        volume_ids |= dict.fromkeys((*pin.earlier_origins, pin.origin), pin.id)
+    origin = max((origin for origin in volume_ids if chosen.generation < origin <= at), default=None)
+    if origin is None:
+        return
+    known += [snapshot for snapshot in snapshots if snapshot.cluster == chosen.cluster and not snapshot.is_continuous]
+    following = min((snapshot for snapshot in known if snapshot.origin >= origin), key=attrgetter("time"), default=None)
+    if following is not None and following.time <= at:  # it was passed over for a reason of its own
+        return
+    event = "got other content" if volume_ids[origin] == chosen.volume_id else "was created again"
+    if following is not None and following.origin == origin:
+        lack = f"was next backed up at {format_time(following.time)}"
+    elif origin == max(volume_ids):
+        lack = "has no backup since"
+    else:
+        lack = "no backup has that content, though its node may still keep it in `.replaced/`"
+    raise UnsavedContent(
+        f"{chosen.volume} {event} at {format_time(origin)}, and {lack}",
+        earlier=_end_of_second(origin - 1000),
+        later=None if following is None else _end_of_second(following.time),
+    )
+
+
+def describe_nearest_moments(refusal: UnsavedContent, plan_at: Callable[[int], object]) -> str:
+    """Return the advice after a refusal. Each moment in it has been tried on all volumes of the request."""
+    found = [_nearest(refusal, attrgetter(direction), plan_at) for direction in ("earlier", "later")]
+    options = [f"`--at {format_time(moment)}`" for moment in found if moment is not None]
+    return f"the nearest that you can restore is {' or '.join(options)}" if options else "see `manor backup list`"
+
+
+def _nearest(
+    refusal: UnsavedContent, step: Callable[[UnsavedContent], int | None], plan_at: Callable[[int], object]
+) -> int | None:
+    while (moment := step(refusal)) is not None:
+        try:
+            plan_at(moment)
+        except UnsavedContent as error:
+            refusal = error
+        except ManorError:
+            return None
+        else:
+            return moment
+    return None
+
+
+def _end_of_second(time: int) -> int:
+    """Return the moment that `--at` means by this time."""
+    return time - time % 1000 + 999
