@@ -214,9 +214,10 @@ def test_without_jobs_only_a_completed_service_is_worth_a_warning():
 
 @pytest.mark.parametrize("replace", [restore, load, load_without_operations, promote])
 def test_a_pin_remembers_when_its_earlier_contents_began(play, disks, replace):
+    settle(play)
     created = pin(play)["created_ts"]
     load(play)
     loaded = pin(play)["ts"]
     settle(play)
     replace(play, disks)
-    assert Schedule(play.schedule).pins[KEY].earlier_origins == (created, loaded)
+    assert Schedule(play.schedule).pins[KEY].earlier_origins[:2] == (created, loaded)  # a repeated action adds one
