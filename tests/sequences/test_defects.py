@@ -62,10 +62,12 @@ def test_defects_of_volumes(run):
     start = Step("start", "ann", subject="shop")
     assert "does not respond" in violated_by(run, defects.start_neither_executes_nor_verifies, start)[Invariant.SERVING]
     play(run, start)
-
-    found = violated_by(run, defects.deploy_replaces_a_volume_silently, Step("rename_volume", "ann", subject="shop"))
-    assert "with 0 rows" in found[Invariant.FRESHNESS]
     run.discard("shop")
+
+    play(run, Step("deploy_new", "ann", subject="notes"))  # a node would stop a database server that starts empty
+    rename = Step("rename_directory", "ann", subject="notes")
+    assert "rows, without" in violated_by(run, defects.deploy_replaces_a_volume_silently, rename)[Invariant.FRESHNESS]
+    run.discard("notes")
 
     found = violated_by_move(run, defects.move_brings_back_a_deleted_file, "photos")
     assert "['draft-1'] again" in found[Invariant.DELETIONS]
