@@ -335,7 +335,7 @@ def test_a_restore_returns_to_a_rejected_backup_only_on_request(kind):
 
     undone = begin_generation(set_back, Event.FILLED, "a", 7 * HOUR)
     for unclear in (facts(snapshots, {DATA: undone}), facts(snapshots[1:], {DATA: set_back})):
-        with pytest.raises(UnclearChoice, match=r"set back to before a4.*--snapshot"):
+        with pytest.raises(UnclearChoice, match=r"set back to before backup a4.*--snapshot"):
             plan(unclear)
 
 

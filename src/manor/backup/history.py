@@ -113,7 +113,7 @@ def choose(
         if snapshot.stale or snapshot.cluster != source
     ]
     if chosen is not None and pin is not None and source == cluster and pin.id not in ("", chosen.volume_id):
-        warnings.append(f"{short_id(chosen)} is from before {chosen.volume} was deleted and created again")
+        warnings.append(f"this backup is from before {chosen.volume} was deleted and created again")
     if chosen is not None and at is None and source == cluster:
         warnings += _describe_previous_cluster(valid, chosen, now)
     if chosen is not None and chosen.is_misdated(now):
@@ -188,7 +188,7 @@ def avoid_rejected(
     preferred = next((snapshot for snapshot in snapshots if snapshot.point_time == point.backup_ts), None)
     if newest.generation >= point.generation or not _is_rejected(newest, preferred, point, cluster):
         return Choice(newest)
-    rejection = f"{newest.volume} was set back to before {short_id(newest)} on {format_time(point.generation)}"
+    rejection = f"at {format_time(point.generation)}, {newest.volume} was set back to before backup {short_id(newest)}"
     if preferred is None or point.is_replaced:
         cause = "got other data since" if point.is_replaced else "the backup that it got is not available"
         raise UnclearChoice(f"{rejection}, and {cause}; see `manor backup list`, and choose with --snapshot")

@@ -19,7 +19,7 @@ from manor.volume_operations.access import VolumeAccess
 
 def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, is_forced: bool) -> None:
     """Wait for each volume's last backup. Raises ManorError if one fails, or only warns if `is_forced`."""
-    for volume in volumes:
+    for volume in sorted(volumes, key=_has_database, reverse=True):  # a restore warns if files are older than rows
         try:
             _back_up(access, volume)
         except ManorError as error:
@@ -28,6 +28,10 @@ def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, 
                 remedy = "try again, or add --yes to give them up"
                 raise ManorError(f"no volume was deleted, because {problem}; {remedy}") from error
             access.say(f"warning: {problem}")
+
+
+def _has_database(volume: VolumeInfo) -> bool:
+    return any(span.is_wal for span in volume.spans) or (volume.off_site is not None and volume.off_site.has_database)
 
 
 def _back_up(access: VolumeAccess, volume: VolumeInfo) -> None:

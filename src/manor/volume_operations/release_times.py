@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from manor.config.errors import ManorError, NotFound
 from manor.http.client import Client, Refused
 from manor.model.views.events import Period
@@ -25,9 +27,16 @@ def moment_before(version: str, project: str, periods: dict[str, list[Period]]) 
         raise NotFound(
             f"this cluster does not know when {version} of {project} began; see `manor releases`, or use --at"
         )
+    if not has_predecessor(version, periods):
+        raise ManorError(f"no release of {project} is known to have run when the update to {version} began; use --at")
+    return periods[version][0].since - 1
+
+
+def has_predecessor(version: str, periods: Mapping[str, Sequence[Period]]) -> bool:
+    """Return whether another release ran when this one first began.
+
+    Two periods overlap during an update. Otherwise only its end is known, or it was the first deployment.
+    """
     began = periods[version][0].since
     others = (period for other, own in periods.items() if other != version for period in own)
-    # Two periods overlap during an update. Otherwise only its end is known, or it was the first deployment.
-    if not any(period.since < began and (period.until is None or began < period.until) for period in others):
-        raise ManorError(f"no release of {project} is known to have run when the update to {version} began; use --at")
-    return began - 1
+    return any(period.since < began and (period.until is None or began < period.until) for period in others)

@@ -104,7 +104,7 @@ def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
     for wanted, hour in ((12, 10), (21, 20)):
         found, _, [warning] = reached(cluster, at=wanted * HOUR)
         assert found == hour and f"does not cover 1970-01-01T{wanted}:00:00Z" in warning
-    periods = {"v1": [Period(since=0)], "v2": [Period(since=7 * HOUR)]}
+    periods = {"v1": [Period(since=6 * HOUR)], "v2": [Period(since=7 * HOUR)]}
     assert list(describe_spans(moments.spans(listing), "own", {}, lambda _: periods))[2:] == [
         "  shop/data  1970-01-01T05:00:00Z to 1970-01-01T10:00:00Z, any moment",
         "  shop/data  gap of 5h",
@@ -350,3 +350,17 @@ def test_a_gap_between_increments_outlasts_their_thinning():
     overdue = replace(increment(31), gap_since=20 * HOUR)
     kept = remaining(Listing(increments=[increment(10), overdue, increment(32)]), 100, 168)
     assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(kept)] == [(10, 20), (31, 32)]
+
+
+@pytest.mark.parametrize(("event", "hours"), [(Event.MOVED, [(6, 14)]), (Event.FILLED, [(6, 8), (13, 14)])])
+def test_the_moments_that_are_refused_are_a_gap_which_thinning_does_not_widen(event, hours):
+    old = create(MEDIA, "a", HOUR)
+    new = begin_generation(old, event, "b", 10 * HOUR)
+    listing = Listing(increments=[increment(6, old), increment(8, old), increment(13, new), increment(14, new)])
+    assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(remaining(listing, 100, 168))] == hours
+
+
+def test_a_warning_advises_no_moment_that_the_database_lacks():
+    database = replace(taken(13, is_continuous=True), id="rows", time=13 * HOUR + 5000)
+    [warning] = plan(facts([], {}, continuous=Listing(increments=[increment(13), database]))).warnings
+    assert "rows name missing files" in warning and "--at" not in warning

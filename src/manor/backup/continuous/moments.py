@@ -138,16 +138,18 @@ def spans(listing: Listing) -> list[Span]:
 
 
 def _spans_of_increments(increments: Sequence[BackupSnapshot]) -> Iterator[Span]:
-    """Yield the spans of one volume's increments, which are in their order. An overdue one begins another."""
+    """Yield the spans of one volume's increments, which are in their order. A delay or new content ends one."""
     run: list[BackupSnapshot] = []
     for snapshot, following in zip_longest(increments, increments[1:]):
         run.append(snapshot)
-        if following is None or following.gap_since >= snapshot.time:
+        is_last = following is None or following.origin > snapshot.generation
+        current_until = 0 if following is None else following.gap_since
+        if is_last or current_until >= snapshot.time:
             yield Span(
                 volume=snapshot.volume,
                 cluster=snapshot.cluster,
                 since=run[0].time,
-                until=snapshot.time if following is None else following.gap_since,
+                until=snapshot.time if is_last else current_until,
                 is_wal=False,
                 id=run[0].id[:8],
                 snapshot_ids=[member.id for member in run],

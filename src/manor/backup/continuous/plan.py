@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.backup.continuous import moments
 from manor.backup.continuous.model import Listing
 from manor.backup.history import UnclearChoice, format_time
 from manor.backup.model import BackupSnapshot, LaterFiles
@@ -62,7 +63,7 @@ def describe_shortfalls(
             continue
         if snapshot.method == FILES and moment < rows_until:
             remedy = f". `--at {format_time(moment)}` gives up those rows instead"
-            is_useful = moment // 1000 < rows_until // 1000 and rows_until - moment <= _FEW_TURNS_MS
+            is_useful = all(_can_return_to(moment, database, listing) for database in databases)
             yield (
                 f"{snapshot.volume} was last backed up at {format_time(moment)}, and the database reaches"
                 f" {format_time(rows_until)}; rows name missing files if any were written in between"
@@ -80,6 +81,14 @@ def describe_shortfalls(
                 f"the last backup of {snapshot.volume} before {format_time(wanted)} is from {format_time(moment)},"
                 " so any writes in between are missing"
             )
+
+
+def _can_return_to(moment: int, database: BackupSnapshot, listing: Listing) -> bool:
+    """Return whether `--at` with an earlier moment gives the same content of a database, less a few rows."""
+    if moment // 1000 == database.time // 1000 or database.time - moment > _FEW_TURNS_MS:
+        return False
+    beginnings = moments.beginnings(listing.of_volume(database.volume))
+    return any(other.generation == database.generation and other.time <= moment for other in beginnings)
 
 
 def release_of(snapshot: BackupSnapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:

@@ -57,3 +57,5 @@ def _needed_increments(
         last_in_period[snapshot.generation, length, snapshot.time // length] = snapshot.id
     yield from last_in_period.values()
     yield from (snapshot.id for snapshot in recent if snapshot.gap_since)
+    first_of_content = {snapshot.origin: snapshot for snapshot in reversed(ordered)}  # earlier moments are refused
+    yield from (snapshot.id for snapshot in first_of_content.values() if snapshot.time > horizon)

@@ -10,6 +10,7 @@ from manor.backup.history import format_time
 from manor.client.tables import span_ms
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
+from manor.volume_operations.release_times import has_predecessor
 
 _RELEASES_NAMED = 10
 
@@ -69,4 +70,5 @@ def _is_growing(span: Span, continuity: Continuity) -> bool:
 def _describe_releases(periods: Mapping[str, Sequence[Period]], since: int) -> Iterator[str]:
     starts = sorted((own[0].since, version) for version, own in periods.items() if own[0].since > since)
     for began, version in starts[-_RELEASES_NAMED:]:
-        yield f"  --before {version}  is {format_time(began)}"
+        if has_predecessor(version, periods):
+            yield f"  --before {version}  is {format_time(began)}"

@@ -106,7 +106,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
     holders = volume.copies if only_stale else [*volume.copies, volume.node]
     behind = [host for host in hosts if host in holders]
     if behind and snapshot.waited_s < UNLISTED_WITHIN_S:
-        return Waiting(f"the removal of {key}", behind)
+        return Waiting(f"confirmation that {key} is gone", behind)
     return Done(None)
 
 
