@@ -33,7 +33,7 @@ def test_a_worse_release_that_stays_live(cluster):
     cluster.play.schedule["state"]["shop"]["watch"] = msgspec.to_builtins(watch)
 
     assert listed(cluster) == {
-        "app": ("failing", f"{role['version']} is worse than v0: {reason}, when the two were compared"),
+        "app": ("failing", f"{role['version']} is worse than v0: when the two were compared, {reason}"),
         "queue": ("running", None),
     }
 

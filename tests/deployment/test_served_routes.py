@@ -70,6 +70,12 @@ def test_it_waits_a_while_for_the_ingress_to_learn_whether_the_service_speaks_ht
     assert printed(testing) == [PORT, URL]
 
 
+def test_it_does_not_advise_opening_a_port_that_a_rule_denies():
+    closed = [{"port": "8000/tcp", "cause": "a rule", "remedy": "open it", "is_deliberate": True}]
+    warning = "warning: shop/web: port 8000 is not served on a: your firewall has a rule that denies 8000/tcp"
+    assert printed({"a": node(closed=closed)}) == [warning, URL]
+
+
 def test_it_waits_for_the_ingress_and_then_for_the_firewall_check():
     closed = [{"port": "8000/tcp", "cause": "a rule", "remedy": "open it"}]
     assert printed({"a": node(routes=0)}, {"a": node(checked=())}, {"a": node(closed=closed)}) == [

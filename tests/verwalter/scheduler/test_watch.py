@@ -25,12 +25,16 @@ SHORT = {"seconds": 60}
 
 
 def problems(shop):
+    return [problem.kind for problem in find_problems(shop)]
+
+
+def find_problems(shop):
     schedule = shop.play.schedule
     roles = describe_roles(Schedule(schedule), {}, ())
     snapshot = HealthSnapshot(
         now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=Schedule(schedule), roles=roles
     )
-    return [problem.kind for problem in (*check_roles(snapshot), *check_traffic(snapshot))]
+    return [*check_roles(snapshot), *check_traffic(snapshot)]
 
 
 def report(document, prefix, state):
@@ -329,7 +333,9 @@ def test_a_release_whose_predecessor_no_longer_starts_is_reported():
     shop.run(20)
     shop.edit = lambda document: report(document, "shop/worker-a", "failed")
     assert (shop.run(60), shop.state.update) == ("v2", None)
-    assert shop.verdict.kept_because == "the rollback to v1 did not succeed" and "release_worse" in problems(shop)
+    assert shop.verdict.kept_because == "the rollback to v1 did not succeed"
+    [worse] = [problem for problem in find_problems(shop) if problem.kind == "release_worse"]
+    assert worse.command.startswith("manor logs")
 
 
 @pytest.mark.parametrize("loss", [lambda document: document["metrics"].clear(), lose_one_node_s_metrics])

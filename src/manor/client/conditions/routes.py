@@ -168,6 +168,8 @@ def _find_obstacle(route: Route, port: str, node: str, report: NodeReport | None
             return _Obstacle(report.network.error)
         if report.network is not None and port in report.network.checked_ports:
             closed = next((closed for closed in report.network.closed_ports if closed.port == port), None)
+            if closed is not None and closed.is_deliberate:
+                return _Obstacle(f"your firewall has a rule that denies {port}", is_firewall=True)
             if closed is not None and closed.open_to is None:
                 return _Obstacle(f"the firewall closes {port}: {closed.cause}; {closed.remedy}", is_firewall=True)
             if closed is not None:

@@ -45,12 +45,17 @@ def _worse_release(
         return
 
     # The verdict's counts end with the watch, and would contradict those of a failure that goes on.
-    evidence = f"{verdict.reason}, when the two were compared"
+    evidence = f"when the two were compared, {verdict.reason}"
     if verdict.service and (symptom := symptoms.get((name, verdict.service))):
         evidence = f"{verdict.service} now {symptom.text}"
         if behind := _changed_behind(snapshot, name, verdict.service):
             evidence += f", after a change to {', '.join(behind)}"
     target = [verdict.fallback] if verdict.fallback and role.update is None else []
+    advice = "Deploy a fix, or roll back if that is safe."
+    command = ("manor", "rollback", "-p", name, *target)
+    if verdict.fallback in role.failed_versions:
+        advice = "The earlier release fails too, so check its output and data, and deploy a fix."
+        command = ("manor", "logs", "-p", name)
     yield snapshot.problem(
         Kind.RELEASE_WORSE,
         "critical",
@@ -58,8 +63,8 @@ def _worse_release(
         role=name,
         subject=verdict.service,
         since=verdict.until,
-        remedy=f"It was not rolled back, because {verdict.kept_because}. Deploy a fix, or roll back if that is safe.",
-        command=("manor", "rollback", "-p", name, *target),
+        remedy=f"It was not rolled back, because {verdict.kept_because}. {advice}",
+        command=command,
     )
 
 
