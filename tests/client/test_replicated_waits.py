@@ -58,9 +58,13 @@ def test_only_a_working_node_shows_that_an_image_is_damaged(monkeypatch):
 
 
 def test_a_failure_to_attach_is_no_reason_to_give_a_volume_up(monkeypatch):
-    report(monkeypatch, {"error": "locked"}, {"error": "bad superblock", "is_damaged": True})
+    report(monkeypatch, {"error": "locked"})
     with pytest.raises(ManorError, match="has found no damage"):
         storage._require_damage(AGENT, "shop/data")
+
+
+def test_the_next_node_gets_time_to_find_the_damage(monkeypatch):
+    report(monkeypatch, {"error": "locked"}, {"error": "bad superblock", "is_damaged": True})
     assert storage._require_damage(AGENT, "shop/data").error == "bad superblock"
 
 

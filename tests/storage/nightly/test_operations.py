@@ -219,12 +219,20 @@ def test_a_deleted_volume_frees_its_image_and_its_successor_is_empty(deployed):
     assert uploads(deployed) == set()
 
 
+def wait_for_node(bed, name, state):
+    def states():
+        return {node["name"]: node["state"] for node in json.loads(bed.manor("node", "list", "--json"))}
+
+    wait_until(lambda: states()[name] == state, f"{name} is {state}", within_s=WAIT_S, tolerate=NODE_ERRORS)
+
+
 def test_a_backup_brings_it_back_after_the_loss_of_ceph(deployed):
     bed = deployed
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     expected = uploads(bed)
     bed.manor("backup", "enable", "/backups/repository")
     bed.manor("backup", "now")
+    holder = bed.holder()
     for node in ("node1", "node2"):
         bed.cluster.run(node, "sh", "-c", "systemctl stop manor-ceph-osd manor-ceph-mon; rm -r /var/lib/manor-ceph")
     bed.wait_for_problem("storage_unavailable", severity="critical")
@@ -232,6 +240,9 @@ def test_a_backup_brings_it_back_after_the_loss_of_ceph(deployed):
 
     bed.manor("storage", "disable", "--abandon-volumes", "--yes")
     assert not any(map(bed.runs_app, bed.cluster.names))
+    with bed.powered_off(holder):  # as the command advises
+        wait_for_node(bed, holder, "dead")
+    wait_for_node(bed, holder, "alive")
     bed.manor("backup", "restore", "ledger", "--lost", "--at=now", "--yes")  # the deleted one has backups too
     assert uploads(bed) == expected
     bed.enable()

@@ -183,8 +183,8 @@ def _disable(context: Context) -> None:
         if device := server.disk.device:
             context.display.say(f"{node}: {device} is not erased; `blkdiscard --zeroout --force` does that")
     if abandoned:
-        context.display.say("reset the nodes that used these volumes: a process that waits for Ceph cannot be killed")
-        context.display.say(f"restore {', '.join(abandoned)} with `manor backup restore PROJECT --lost`")
+        context.display.say("reset the nodes that used these volumes now, or their backups and restores may hang")
+        context.display.say(f"then restore {', '.join(abandoned)} with `manor backup restore PROJECT --lost`")
     context.display.say("replicated storage is disabled; Ceph's packages stay installed")
 
 

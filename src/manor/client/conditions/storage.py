@@ -52,7 +52,9 @@ def attachment_failed(key: str, snapshot: ClusterSnapshot) -> Outcome[Replicated
         return Failed(f"{key} is intact on {volume.node}, so nothing was changed")
     if storage.pool is None or storage.pool.error:
         return Failed(f"Ceph is unavailable, so nothing was changed; {_SEE_STATUS}")
-    if volume.error and volume.node not in (*storage.unreachable, *storage.pool.down):
+    # A damaged volume passes from node to node, and each may first fail to get its lock from the one before.
+    is_final = volume.is_damaged or snapshot.waited_s > RESTART_WITHIN_S
+    if volume.error and is_final and volume.node not in (*storage.unreachable, *storage.pool.down):
         return Done(volume)
     if snapshot.waited_s > RESTART_WITHIN_S:
         return Failed(f"{key} is still {volume.pending} on {volume.node}; {_SEE_STATUS}")
