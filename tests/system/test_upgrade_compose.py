@@ -170,3 +170,11 @@ def test_a_compose_project_of_a_recent_release(tmp_path, commit):
 
         wiki.old_manor("rollback")
         wiki.wait_for_words("one\ntwo\none\n")
+
+
+def test_a_node_without_continuous_backups_is_not_expected_to_take_a_last_one(tmp_path):
+    with deployed_by(releases.LAST, tmp_path, nodes=1) as wiki:
+        volume = wiki.cluster.file("node1", "/var/lib/manor/volumes/wiki/data")
+        assert volume.exists()
+        assert not Deployer(wiki.cluster, tmp_path, None).warnings(wiki.directory, "down", "-v", "--yes")
+        assert not volume.exists()
