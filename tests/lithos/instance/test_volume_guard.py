@@ -2,10 +2,16 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import pytest
 
 from manor.kernel import mounts
+from manor.lithos.formats.container import DataVolume
+from manor.lithos.instance import volume_guard
+from manor.lithos.instance.data_volumes import prepare_volume
+from manor.lithos.instance.shipped_volumes import with_shipped_files
+from manor.lithos.validation.results import HostPath, PlannedVolume
 from tests.lithos.instance.test_own_ids import image, run  # noqa: F401 (a fixture)
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("image")]
@@ -51,3 +57,24 @@ def test_a_copy_from_before_a_restore_is_not_served_when_its_disk_comes_back(mac
         run(machine, "true", NAMED)
     tell(machine, labels=labels)  # it was promoted
     assert run(machine, "cat /data/rows", NAMED) == ["old"]
+
+
+@pytest.mark.parametrize("options", [{}, {"subpath": "part"}, {"ship": "/data"}])
+def test_a_volume_that_is_taken_away_during_a_start_is_not_created_again(tmp_path, options):
+    volume = tmp_path / "shop/data"
+    volume.mkdir(parents=True)
+    (tmp_path / "volumes.json").write_text(json.dumps({"existing": ["shop/data"]}))
+    places = SimpleNamespace(volume_fences=tmp_path / "fences", volume_disks=tmp_path / "disks")
+    host = SimpleNamespace(config=SimpleNamespace(services_file=tmp_path / "services.json"), places=places)
+    instance = SimpleNamespace(name=SimpleNamespace(sandbox="shop"))
+    place = HostPath(base=str(volume.parent), beneath="data")
+    planned = PlannedVolume(mount_point="/data", volume=DataVolume(name="data", **options), host=place)
+    instance.volumes = [volume_guard._require(planned, instance, host)]
+
+    volume.rename(tmp_path / "hidden by a conversion")
+    with (
+        pytest.raises(FileNotFoundError, match="shop/data"),
+        with_shipped_files(instance, tmp_path, tmp_path, tmp_path, print),
+    ):
+        prepare_volume(instance, instance.volumes[0], None, 0)
+    assert not volume.exists()

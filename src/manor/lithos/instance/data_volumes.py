@@ -32,7 +32,7 @@ def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None,
     assert isinstance(options, DataVolume) and place is not None
     is_new = not os.path.exists(place.path)
     if not options.ship:
-        ensure_volume(place, seed, first_id)
+        ensure_volume(place, seed, first_id, must_exist=planned.must_exist)
     if not (options.subpath or options.owned):
         return
     with closing_fd(os.open(place.path, os.O_PATH)) as top, closing_fd(_open_subpath(top, options.subpath)) as mounted:
@@ -87,8 +87,8 @@ def seeding_directory(place: HostPath) -> Path:
     return Path(place.base, ".seeding", hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest())
 
 
-def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:
-    """Create a volume if it is missing, and fill an empty one from the directory `seed`. Raises OSError."""
+def ensure_volume(place: HostPath, seed: int | None, first_id: int, *, must_exist: bool = False) -> None:
+    """Create a missing volume unless it `must_exist`, and fill an empty one from `seed`. Raises OSError."""
     base, volume = Path(place.base), Path(place.path)
     scratch = seeding_directory(place)
     make_volumes_dir(base)
@@ -96,16 +96,19 @@ def ensure_volume(place: HostPath, seed: int | None, first_id: int) -> None:
     volume.parent.mkdir(parents=True, exist_ok=True)
     partial, complete = scratch / "partial", scratch / "complete"
     with locked_directory(scratch):
+        if must_exist:
+            volume.stat()
+        is_new = not (must_exist or volume.exists())
         # An empty seed leaves an existing volume alone: a running container may have changed its owner.
-        needs_seed = seed is not None and (not volume.exists() or (_is_empty(volume) and not _is_empty(seed)))
+        needs_seed = seed is not None and (is_new or (_is_empty(volume) and not _is_empty(seed)))
         if seed is not None and needs_seed and not complete.exists():
             remove_tree(partial)
             _copy_tree(seed, partial, first_id)
             (sync_directory if _is_empty(partial) else sync_file_system)(partial)
             partial.rename(complete)
         if complete.exists():
-            _move_into(complete, volume)
-        elif not volume.exists():
+            _move_into(complete, volume, is_new=is_new)
+        elif is_new:
             volume.mkdir()
             volume.chmod(0o755)
             sync_directory(volume.parent)
@@ -116,8 +119,8 @@ def _is_empty(directory: Path | int) -> bool:
         return next(entries, None) is None
 
 
-def _move_into(copy: Path, volume: Path) -> None:
-    if not volume.exists():
+def _move_into(copy: Path, volume: Path, *, is_new: bool) -> None:
+    if is_new:
         copy.rename(volume)
         sync_directory(volume.parent)
         return

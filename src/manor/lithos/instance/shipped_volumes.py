@@ -220,6 +220,8 @@ def with_shipped_files(
             volume = _ShippedVolume(Path(place.base, ".shipped", place.beneath))
             volume.state.mkdir(parents=True, exist_ok=True)
             locks.enter_context(locked_directory(volume.state))
+            if mounts[0].must_exist:
+                volume.named.stat()
             _watch(volume, watched)
             update = _add_user(volume, instance, mounts, image, files)
             notices = [*update.describe_skipped(), *update.describe_replaced()]

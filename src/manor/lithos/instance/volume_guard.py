@@ -38,6 +38,7 @@ def _require(planned: PlannedVolume, instance: Instance, host: Host) -> PlannedV
     name = planned.volume.name
     key = f"{instance.name.sandbox}/{name}"
     own = OwnVolumes() if name is None else own_volumes_of(host.config)
+    planned = replace(planned, must_exist=key in own.existing)  # a conversion may take it away before it is mounted
     try:
         if name is not None:
             require_unfenced(host.places.volume_fences, key, own)

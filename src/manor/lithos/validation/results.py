@@ -131,6 +131,7 @@ class PlannedVolume(Struct, frozen=True, kw_only=True):
     volume: Volume
     host: HostPath | None = None
     owner: tuple[int, int] = (0, 0)
+    must_exist: bool = False  # it has had data, so this start may not create it
 
 
 class ResolvedProbe(Struct, frozen=True, kw_only=True):
