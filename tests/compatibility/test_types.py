@@ -34,7 +34,7 @@ HARMLESS = {
     "it goes to RoleRound, which converts it": """
         role_without_nodes(releases) forecast_role(release) forecast_update(releases)
     """,
-    "it admits more values": "Request.operation StickyCookie.max_age",
+    "it admits more values": "RenderRequest.kind Request.operation StickyCookie.max_age",
 }
 
 
