@@ -123,7 +123,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("minority critical - -", "reaches 1 of 3", lambda w: w.status.update(partition={"total": 3, "majority": False})),
     ("node_dead critical - n2", "n2 is dead", lambda w: w.nodes["n2"].update(state="dead")),
     ("backup_late warning - n2", "the backup of site/data on n2 is late", World.miss_backup),
-    ("release_worse critical site -", "worse than v1: when the two were compared, web failed", World.judge),
+    ("release_worse critical site -", "v2 is worse than v1: when the two were compared, web failed", World.judge),
     ("requests_failing critical site -", "web fails 50% of", lambda w: w.serve(ok=20, error=10, repeated=10)),
     ("requests_failing critical site -", "web hangs", lambda w: w.serve("latest", hung=1, abandoned=20)),
     ("requests_failing critical site -", "web hangs", lambda w: w.serve("latest", stalled=1)),

@@ -220,4 +220,6 @@ def test_a_pin_remembers_when_its_earlier_contents_began(play, disks, replace):
     loaded = pin(play)["ts"]
     settle(play)
     replace(play, disks)
-    assert Schedule(play.schedule).pins[KEY].earlier_origins[:2] == (created, loaded)  # a repeated action adds one
+    origins = Schedule(play.schedule).pins[KEY].earlier_origins
+    assert origins[:2] == (created, loaded)
+    assert len(origins) == (3 if replace is load_without_operations else 2)  # its action is sent twice
