@@ -84,6 +84,16 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
+def test_no_new_copy_stands_in_for_a_volume_that_is_taken_away_during_a_start(site, tmp_path):
+    site.deploy({"index.html": b"shipped"})
+    write(site.top, {"upload": b"written"})
+    site.start()
+    site.volume.named.rename(tmp_path / "hidden by a conversion")
+    with pytest.raises(FileNotFoundError, match="volumes/site"):
+        site.start()
+    assert list((tmp_path / "volumes").rglob("index.html")) == []
+
+
 @pytest.fixture
 def versions(tmp_path):
     """A SQLite database in WAL mode, before and after a developer has added users."""

@@ -73,28 +73,38 @@ class _Record(msgspec.Struct, kw_only=True):
     users: list[_User] = []  # oldest first
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _ShippedVolume:
     """A volume with shipped files. Methods need the lock on `state`, and raise OSError."""
 
     state: Path
+    was_named: bool = False
 
     @property
     def named(self) -> Path:
         return self.state.parent.parent / self.state.name
 
+    def is_named(self) -> bool:
+        """Return whether it has become a named volume. If that is taken away, no new copy may stand in for it."""
+        self.was_named = self.was_named or self.named.exists()
+        return self.was_named
+
+    @property
+    def unwritten(self) -> Path:
+        return self.state / "data"
+
     @property
     def directory(self) -> Path:
-        return self.named if self.named.exists() else self.state / "data"
+        return self.named if self.is_named() else self.unwritten
 
     def read(self) -> _Record:
         try:
             record = msgspec.convert(json.loads((self.state / "record.json").read_bytes()), _Record)
         except (FileNotFoundError, ValueError, msgspec.ValidationError):
             record = _Record()
-        if not self.directory.exists():
-            self.directory.mkdir()
-            self.directory.chmod(0o755)
+        if not (self.is_named() or self.unwritten.exists()):
+            self.unwritten.mkdir()
+            self.unwritten.chmod(0o755)
             record.inode = 0
         inode = self.directory.stat().st_ino
         if record.inode == inode:
@@ -121,7 +131,7 @@ class _ShippedVolume:
         write_whole(self.state / "record.json", text.encode(), mode=0o600, durable=True)
 
     def keep_if_written(self, record: _Record) -> None:
-        if self.named.exists() or record.is_updating:
+        if self.is_named() or record.is_updating:
             return
         with closing_fd(os.open(self.directory, os.O_PATH)) as top:
             try:
@@ -155,7 +165,7 @@ class _ShippedVolume:
                 target,
                 self.state / "incoming",
                 (top.st_uid, top.st_gid),
-                is_written=self.named.exists(),
+                is_written=self.is_named(),
                 mount_points=record.mount_points,
                 replaced_dir=replaced_dir,
                 removable=record.tracked if user.ships_checkout else None,
@@ -217,11 +227,9 @@ def with_shipped_files(
     with contextlib.ExitStack() as locks:
         for place, mounts in sorted(by_name.items(), key=lambda item: item[0].path):
             make_volumes_dir(Path(place.base))
-            volume = _ShippedVolume(Path(place.base, ".shipped", place.beneath))
+            volume = _ShippedVolume(Path(place.base, ".shipped", place.beneath), was_named=mounts[0].must_exist)
             volume.state.mkdir(parents=True, exist_ok=True)
             locks.enter_context(locked_directory(volume.state))
-            if mounts[0].must_exist:
-                volume.named.stat()
             _watch(volume, watched)
             update = _add_user(volume, instance, mounts, image, files)
             notices = [*update.describe_skipped(), *update.describe_replaced()]
