@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from manor.backup.continuous import increments, maintenance, wal_files
-from manor.backup.continuous.model import Listing, Piece, unbroken_run
+from manor.backup.continuous import increments, maintenance, moments, wal_files
+from manor.backup.continuous.model import Listing, Piece
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.methods import is_excluded
 from manor.backup.model import BackupFailed, failure_of
@@ -59,11 +59,7 @@ def _has_all_wal(listing: Listing, pieces: list[Piece], volume: Path, pin: Volum
         return False
     if (str(control.system_id), control.timeline) != (stream.system_id, stream.timeline):
         return False
-    for base, _ in listing.bases_of(pieces):
-        run = unbroken_run(pieces, base.redo)
-        if run and run[-1].end >= max(base.end, end):
-            return True
-    return False
+    return moments.reaches_position(listing, pieces, end)
 
 
 def main() -> int:

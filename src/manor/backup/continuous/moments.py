@@ -39,6 +39,7 @@ class _Reach(NamedTuple):
     snapshot: BackupSnapshot
     until: int
     latest: int
+    end: int  # the position in the WAL
 
 
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
@@ -47,7 +48,7 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     for pieces in listing.streams().values():
         usable = [reach for reach in _usable_bases(listing, pieces) if at is None or reach.base.time <= at]
         if usable:
-            base, snapshot, until, latest = max(
+            base, snapshot, until, latest, _ = max(
                 usable, key=lambda reach: (reach.until if at is None else min(reach.until, at), reach.base.end)
             )
             moment = at if at is not None and at < latest else None
@@ -96,13 +97,18 @@ def _departure(stream: Stream, arrivals: Iterable[Arrival]) -> int | None:
     return min((generation for generation in elsewhere if generation > stream.generation), default=None)
 
 
+def reaches_position(listing: Listing, pieces: Sequence[Piece], position: int) -> bool:
+    """Return whether a stream leads from one of its bases to a position in the WAL."""
+    return any(reach.end >= position for reach in _usable_bases(listing, pieces))
+
+
 def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]:
     """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
     for base, snapshot in listing.bases_of(pieces):
         run = unbroken_run(pieces, base.redo)
         if run and run[-1].end >= base.end:
             until = max(run[-1].until, base.time)
-            yield _Reach(base, snapshot, until, max(until, *(piece.until for piece in run)))
+            yield _Reach(base, snapshot, until, max(until, *(piece.until for piece in run)), run[-1].end)
 
 
 def spans(listing: Listing) -> list[Span]:
@@ -114,9 +120,9 @@ def spans(listing: Listing) -> list[Span]:
         ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
         since_by_end: dict[int, int] = {}
         departure = _departure(stream, seen[stream.volume, stream.cluster])
-        for base, _, until, _ in _usable_bases(listing, pieces):
-            end = departure if departure is not None and base.time < departure < until else until
-            since_by_end.setdefault(end, base.time)
+        for reach in _usable_bases(listing, pieces):
+            end = departure if departure is not None and reach.base.time < departure < reach.until else reach.until
+            since_by_end.setdefault(end, reach.base.time)
         found += [
             Span(
                 volume=stream.volume,
