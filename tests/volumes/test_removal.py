@@ -11,6 +11,7 @@ from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.responses import LastBackup
 from manor.volume_operations import remove
+from manor.volume_operations.last_backup import back_up_last_writes
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
 from tests.verwalter.scheduler.simulated_cluster import answer_to, settle
@@ -62,7 +63,7 @@ class ReportingNodes(Nodes):
         return remove.plan_removal(fetch_inventory(self), remove.RemoveRequest(name=KEY, node=node))
 
     def remove(self, node=None):
-        remove.run_removal(self, self.plan(node), print)
+        remove.run_removals(self, [self.plan(node)], print, is_forced=True)
 
 
 @pytest.fixture
@@ -94,6 +95,30 @@ def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, 
     assert (problem in capsys.readouterr().out) == bool(cause)
     assert len(nodes.attempts) == (2 if cause else len(responses))
     assert len(set(nodes.attempts)) == (2 if cause else 1)
+
+
+def test_a_released_program_still_deletes_a_volume_whose_last_backup_fails(nodes):
+    nodes.last_backups = iter([LastBackup(error="the repository is unreachable")])
+    nodes.remove_site()
+    with pytest.deprecated_call():
+        remove.run_removal(nodes, nodes.plan(), print)
+    assert nodes.attempts and not nodes.data("n1").exists()
+
+
+def test_files_get_their_last_backup_after_the_databases_whose_rows_name_them():
+    asked = []
+
+    def send(method, path, body, into):
+        asked.append(body["volume"])
+        return LastBackup()
+
+    def volume(name, *, is_wal=False, has_database=False):
+        spans = [SimpleNamespace(is_wal=is_wal)]
+        return SimpleNamespace(name=name, node="n1", spans=spans, off_site=SimpleNamespace(has_database=has_database))
+
+    volumes = [volume("uploads"), volume("postgres", is_wal=True), volume("mariadb", has_database=True)]
+    back_up_last_writes(SimpleNamespace(agent=SimpleNamespace(send=send)), volumes, is_forced=False)
+    assert asked == ["postgres", "mariadb", "uploads"]
 
 
 def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(nodes, tmp_path, capsys):

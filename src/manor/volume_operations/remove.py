@@ -127,11 +127,6 @@ def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:
     return removal
 
 
-def run_removal(access: VolumeAccess, plan: RemovalPlan, report: Callable[[str], None]) -> None:
-    """Carry out one plan, as `manor volumes remove --yes` does. Raises ManorError."""
-    run_removals(access, [plan], report, is_forced=True)
-
-
 def run_removals(
     access: VolumeAccess, plans: Sequence[RemovalPlan], report: Callable[[str], None], *, is_forced: bool
 ) -> None:

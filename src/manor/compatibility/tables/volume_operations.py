@@ -13,6 +13,7 @@ CHANGES = Changes(
         "volume_operations.remove:RETRY_EVERY_S": "client.timeouts:SLOW_POLL_S",
         "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
         "volume_operations.remove:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",
+        "volume_operations.remove:run_removal": "compatibility.retired.unused.volume_operations:run_removal",
     },
     forms={
         "volume_operations.usage:check_mounted": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
