@@ -38,11 +38,12 @@ def node(*faults, closed=(), checked=("80/tcp", "443/tcp", "8000/tcp"), **ingres
     return {"report": report | {"ingress": {"routes": routes_digest(ROUTES), "faults": faults} | ingress}}
 
 
-def printed(*polls, routes=ROUTES, certificate=None):
+def printed(*polls, routes=ROUTES, certificate=None, instances=1):
     """Each of `polls` is one response about the nodes. All must be requested; the last is repeated."""
     left = list(polls)
+    nodes = {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web", "instances": instances}}}}}}
     fixed = {
-        "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}}},
+        "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}, "nodes": nodes}},
         "/v1/certificates": [] if certificate is None else [{"domain": "shop.test", **certificate}],
         "/v1/status": msgspec.to_builtins(LED),
     }
@@ -68,6 +69,18 @@ def test_it_waits_a_while_for_the_ingress_to_learn_whether_the_service_speaks_ht
     testing = {"a": node(undecided_schemes=["shop/web"])}
     assert printed(testing, testing, testing, {"a": node(undecided_schemes=["blog/web"])}) == [PORT, URL]
     assert printed(testing) == [PORT, URL]
+
+
+def test_it_does_not_wait_for_the_scheme_of_a_stopped_service(virtual_clock):
+    assert printed({"a": node(undecided_schemes=["shop/web"])}, instances=0) == [PORT, URL]
+    assert virtual_clock.time == 0
+
+
+def test_a_url_whose_certificate_cannot_be_ordered_comes_with_a_warning():
+    failed = {"source": "acme", "error": "shop.test does not resolve"}
+    warning, *rest = printed({"a": node()}, certificate=failed)
+    assert "shop.test has no certificate yet, so only http://shop.test works: shop.test does not resolve" in warning
+    assert rest == printed({"a": node()}, certificate=failed | {"not_after": 9}) == [PORT, URL]
 
 
 def test_it_does_not_advise_opening_a_port_that_a_rule_denies():

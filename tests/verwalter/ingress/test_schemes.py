@@ -131,19 +131,26 @@ def test_a_customary_port_is_detected_without_a_request_and_again_for_each_relea
             wait_until(lambda: ingress.request("shop.test") == (200, "plain"), tolerate=OSError)
 
 
+@pytest.mark.parametrize("port", [8443, 5001])
 @pytest.mark.parametrize(("tls", "page"), [(True, "shop.test"), (False, "plain")])
-def test_the_first_request_is_served_once_the_scheme_is_decided(tls, page):
+def test_the_first_request_is_served_once_the_scheme_is_decided(port, tls, page):
     with Ingress() as ingress:
-        ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:8443"]}))
+        ingress.serve(declared_routes("shop/web", {"domains": [f"shop.test:{port}"]}))
         wait_until(lambda: ingress.status().undecided_schemes == ["shop/web"], tolerate=OSError)
-        with serving(ingress, 8443, tls=tls):
+        with serving(ingress, port, tls=tls):
             wait_until(lambda: not ingress.status().undecided_schemes, tolerate=FileNotFoundError)
             assert ingress.request("shop.test") == (200, page)
 
 
-def test_another_port_is_detected_after_a_failed_request():
-    with Ingress() as ingress, serving(ingress, 5001, tls=True):
-        ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:5001"]}))
-        wait_until(lambda: ingress.problems() == [], tolerate=OSError)
-        assert ingress.request("shop.test")[0] == 502
-        wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"), tolerate=OSError)
+def test_a_plain_server_gets_one_valid_request_and_a_later_change_to_https_is_detected(capfd):
+    routes = declared_routes("shop/web", {"domains": ["shop.test:5001"]})
+    with Ingress() as ingress:
+        with serving(ingress, 5001, tls=False):
+            ingress.serve(routes, versions={"shop/web": "v1"})
+            wait_until(lambda: ingress.request("shop.test") == (200, "plain"), tolerate=OSError)
+            wait_until(lambda: not ingress.status().undecided_schemes, tolerate=FileNotFoundError)
+        log = capfd.readouterr().err
+        assert log.count('"HEAD / HTTP/1.1"') == 1 and "code 400" not in log
+        with serving(ingress, 5001, tls=True):
+            ingress.serve(routes, versions={"shop/web": "v2"})
+            wait_until(lambda: ingress.request("shop.test") == (200, "shop.test"), tolerate=OSError)

@@ -27,7 +27,7 @@ from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.schedule_parts import Schedule
 
-_SCHEME_KNOWN_WITHIN_S: Final = 10.0  # a stopped service is never tested
+_SCHEME_KNOWN_WITHIN_S: Final = 10.0
 
 
 class RouteReport(msgspec.Struct):
@@ -94,12 +94,18 @@ class RoutesServed:
         if self._opened_at is None:
             self._opened_at = snapshot.now
         if self._survey.testing and snapshot.now - self._opened_at < _SCHEME_KNOWN_WITHIN_S:
-            self._survey.testing = _nodes_testing_schemes(self._routes, snapshot.brief_nodes)
+            self._survey.testing = _nodes_testing_schemes(self._testable(snapshot, closed.value), snapshot.brief_nodes)
             if self._survey.testing:
                 return Waiting("a test of whether the service speaks HTTPS", self._survey.testing)
         has_domains = any(route.domain for route in self._routes)
         certificates = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
         return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
+
+    def _testable(self, snapshot: ClusterSnapshot, closed: Sequence[ClosedTarget]) -> list[Route]:
+        """Return the routes of the running services that listen on all their ports."""
+        running = {f"{placed.role}/{placed.daemon}" for placed in snapshot.schedule.placements if placed.count}
+        listening = running - {target.route.service for target in closed}
+        return [route for route in self._routes if route.service in listening]
 
 
 def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> _Survey:
@@ -205,6 +211,10 @@ def _report(
             report.served.append(route)
             if route.domain is not None and not route.is_wildcard:
                 report.urls.append(f"{'http' if _is_plain(certificate) else 'https'}://{route.domain}")
+    for domain in dict.fromkeys(route.domain for route in report.served if route.domain):
+        if (certificate := certificates.get(domain)) and certificate.not_after is None and certificate.error:
+            cause = f"{certificate.error}; see `manor certificate list`"
+            report.warnings.append(f"{domain} has no certificate yet, so only http://{domain} works: {cause}")
     report.warnings += [f"on {name_nodes(nodes)}, {text}" for text, nodes in survey.restrictions.items()]
     report.warnings += survey.warnings
     for target in closed_targets:

@@ -1,8 +1,8 @@
 """Find the services that speak HTTPS, for routes without a `scheme`.
 
-A port's number does not tell, so the ingress offers it a TLS handshake, once for each release. A plain server logs that
-as a bad request. So only likely ports get one: the customary ones, those that spoke TLS before, and those of a service
-whose release has failed requests as a TLS server would, and has served none.
+A port's number does not tell, so the ingress tests it: when it first listens, and once in each later release if it
+has spoken TLS before, has a customary number, or fails a request as a TLS server would. A plain server logs a handshake
+as a bad request, so a port that is probably plain gets one only if it fails a plain request.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ _CUSTOMARY_PORTS: Final = (443, 8443, 9443)
 _MISMATCH_STATUSES: Final = (b"400", b"502")
 _TLS_RECORDS: Final = (b"\x15", b"\x16")  # an alert, or a handshake
 _TIMEOUT_S: Final = 5.0
+_CLOSED_RETRY_S: Final = 1.0
 _BACKOFF_MAX_S: Final = 60.0
 
 _Target = tuple[str, int]  # a service and its port
@@ -40,25 +41,38 @@ class _Port(msgspec.Struct):
 
     version: str
     address: tuple[str, int]
+    host: str
     is_tls: bool
-    has_served: bool = False
+    is_new: bool  # it has not been tested in any release
     has_failed: bool = False
-    has_declined: bool = False  # a handshake
+    has_declined: bool = False  # to speak TLS
     test_at: float = 0.0
     backoff_s: float = 0.5
 
     @property
     def is_likely_tls(self) -> bool:
-        return self.is_tls or self.address[1] in _CUSTOMARY_PORTS or (self.has_failed and not self.has_served)
+        return self.is_tls or self.address[1] in _CUSTOMARY_PORTS
+
+    @property
+    def needs_test(self) -> bool:
+        return self.is_new or self.has_failed or self.is_likely_tls
+
+    @property
+    def is_undecided(self) -> bool:
+        return not self.has_declined and (self.is_new or self.address[1] in _CUSTOMARY_PORTS)
 
     def test(self) -> None:
         """Learn the port's protocol, or set the time of the next attempt. Blocks."""
         try:
-            response = _offer_handshake(self.address)
+            response = None if self.is_likely_tls else _send_plain_request(self.address, self.host)
+            if response is None:
+                response = _offer_handshake(self.address)
         except OSError:
-            self.test_at = 0.0
+            self.test_at = time.monotonic() + _CLOSED_RETRY_S
             return
         self.has_declined = response not in _TLS_RECORDS
+        if self.has_declined:  # a TLS port stays undecided until the plan has its scheme
+            self.is_new = False
         if response:
             self.is_tls = response in _TLS_RECORDS
         else:
@@ -88,7 +102,8 @@ class SchemeDetector:
                 address = plan.addresses[route.service], route.target
                 port = self._ports.get(route.service, {}).get(route.target)
                 if port is None or (port.version, port.address) != (version, address):
-                    port = _Port(version, address, is_tls)
+                    host = (route.domain or "localhost").replace("*", "www")
+                    port = _Port(version, address, host, is_tls, is_new=not is_tls and (port is None or port.is_new))
                 ports.setdefault(route.service, {})[route.target] = port
                 route = replace(route, scheme="https" if is_tls else None)
             routes.append(route)
@@ -98,14 +113,13 @@ class SchemeDetector:
 
     def record(self, request: LoggedRequest) -> None:
         for port in self._ports.get(request.service, {}).values():
-            port.has_served |= request.status.startswith(b"2")
             port.has_failed |= request.status in _MISMATCH_STATUSES
 
     def poll(self) -> bool:
         """Start the tests that are due. Returns whether a scheme has changed, or has become known."""
         ports = {(service, number): port for service, own in self._ports.items() for number, port in own.items()}
         for port in ports.values():
-            if port.is_likely_tls and time.monotonic() >= port.test_at:
+            if port.needs_test and time.monotonic() >= port.test_at:
                 port.test_at = float("inf")
                 try:
                     threading.Thread(target=port.test, daemon=True).start()
@@ -124,7 +138,7 @@ class SchemeDetector:
             service
             for service, ports in self._ports.items()
             for number, port in ports.items()
-            if number in _CUSTOMARY_PORTS and (service, number) not in self._tls and not port.has_declined
+            if port.is_undecided and (service, number) not in self._tls
         ]
 
 
@@ -140,6 +154,23 @@ def upstream_context() -> ssl.SSLContext:
 
 def _needs_scheme(route: Route) -> bool:
     return route.is_http and route.scheme is None and not (route.options and route.options.redirect)
+
+
+def _send_plain_request(address: tuple[str, int], host: str) -> bytes | None:
+    """Return the response's first byte, if one comes in time. Raises OSError if nothing listens.
+
+    Returns None for what a TLS server does at once: a 400, no HTTP at all, or a closed connection.
+    """
+    request = f"HEAD / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: manor-probe\r\nConnection: close\r\n\r\n"
+    with socket.create_connection(address, _TIMEOUT_S) as connection:
+        try:
+            connection.sendall(request.encode())
+            response = connection.recv(2**16)
+        except TimeoutError:
+            return b""
+        except OSError:
+            return None
+    return response[:1] if response.startswith(b"HTTP/") and response.split()[1:2] != [b"400"] else None
 
 
 def _offer_handshake(address: tuple[str, int]) -> bytes:
