@@ -90,7 +90,10 @@ def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(pro
     assert f"plugins/{file} are not shipped" in warnings if is_reported else warnings == ""
 
 
-@pytest.mark.parametrize("name", [".DS_Store", "._a.sql", "Thumbs.db", "desktop.ini", "a.sql:Zone.Identifier"])
+@pytest.mark.parametrize(
+    "name",
+    [".DS_Store", "._a.sql", "__MACOSX/b/._c", ".localized", "Icon\r", "Thumbs.db", "desktop.ini", "a:Zone.Identifier"],
+)
 def test_a_file_managers_own_files_change_nothing(project, tmp_path, name):
     def outcome(files):
         for file in files:

@@ -10,6 +10,9 @@ from typing import Final
 DESKTOP_FILES: Final = (
     ".DS_Store",
     "._*",  # a file's extended attributes, in a Mac's archives and on foreign file systems
+    "__MACOSX",  # the directory in which a Mac's zip files have those
+    ".localized",
+    "Icon\r",  # a folder's custom icon
     "Thumbs.db",
     "desktop.ini",
     "Desktop.ini",
@@ -19,7 +22,7 @@ _NAME: Final = re.compile("|".join(map(fnmatch.translate, DESKTOP_FILES)))
 
 
 def _is_desktop_file(path: str) -> bool:
-    return _NAME.match(path.rpartition("/")[2]) is not None
+    return any(map(_NAME.match, path.split("/")))
 
 
 def without_desktop_files(paths: Iterable[str]) -> list[str]:
