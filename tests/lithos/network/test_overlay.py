@@ -153,9 +153,9 @@ def test_all_ports_are_reachable_within_a_network_and_nowhere_else(lan):
 
 def test_an_instance_has_dockers_names_on_every_node_within_its_networks(lan):
     configs = MEMBERS | {"worker": MEMBERS["back"] | {"hostname": "worker", "unique-hostname": True}}
-    configs["impostor"] = MEMBERS["back"] | {"hostname": "example.test"}
+    configs["impostor"] = MEMBERS["back"] | {"hostname": "example.test", "networks": ["back", "shop_default"]}
     a, b = lan.node("a", configs), lan.node("b", configs)
-    services = {"worker": service("back"), "db": service("back"), "web": service("front")}
+    services = {"worker": service("back"), "db": service("back", "shop_default"), "web": service("front")}
     lan.schedule["roles"] = {"shop": {"services": services}}
     lan.place(a, "shop", worker_1="worker", db="impostor", web="front")
     lan.place(b, "shop", worker_2="worker")
@@ -166,6 +166,7 @@ def test_an_instance_has_dockers_names_on_every_node_within_its_networks(lan):
     assert db.lookup(f"worker-{near}") == second.lookup(f"worker-{near}") == [first.address]
     assert db.lookup(f"worker-{far}") == db.lookup("shop-worker-2") == [second.address]
     assert (second.lookup("shop-db-1"), db.lookup("shop-db-1")) == ([second.resolve("db")], [db.address])
+    assert db.lookup("shop-db-1.shop_default") == [db.address]
     assert first.lookup("example.test") == 2, "a host name cannot take over a public one"
     assert web.lookup(f"worker-{near}") == 2, "it is in another network"
 

@@ -87,7 +87,7 @@ def member_reach(member: Member, members: Sequence[Member], addresses: Mapping[s
         for name in filter(None, [*other.aliases, *links]):
             hosts.setdefault(name, address)
         hosts[other.name] = address
-    zone = dns.Zone(hosts, {f"tasks.{name}": [address] for name, address in hosts.items()})
+    zone = dns.Zone(hosts, {f"tasks.{name}": [address] for name, address in hosts.items()}, tuple(member.networks))
     return Reach(zone, blocked, member.is_internal, member.upstreams or [name_server], member.has_resolver)
 
 

@@ -78,6 +78,7 @@ def container_zone(
     return Zone(
         hosts={name: (record.address or address) if address == own else address for name, address in names.items()},
         tasks=instances | itself | listed,
+        networks=record.networks,
     )
 
 

@@ -25,10 +25,14 @@ _QUESTION_NAME: Final = 0xC000 | _HEADER.size  # a compression pointer
 
 @dataclass(frozen=True, slots=True)  # msgspec would add 1.5 MiB to the DNS server
 class Zone:
-    """The names of one container: `hosts` are in /etc/hosts and in DNS, `tasks` only in DNS."""
+    """The names of one container: `hosts` are in /etc/hosts and in DNS, `tasks` only in DNS.
+
+    As in Docker, a query may add one of the container's `networks` to a name, as in `db.shop_default`.
+    """
 
     hosts: dict[str, str] = field(default_factory=dict)
     tasks: dict[str, list[str]] = field(default_factory=dict)
+    networks: tuple[str, ...] = ()
 
 
 class Query(NamedTuple):
@@ -65,6 +69,8 @@ class Records:
     def __init__(self, zone: Zone) -> None:
         self._addresses = {name.lower(): addresses for name, addresses in zone.tasks.items()}
         self._addresses |= {name.lower(): [address] for name, address in zone.hosts.items()}
+        # No top-level domain has an underscore, so these hide no public name.
+        self._networks = {network.lower() for network in zone.networks if "_" in network}
         instances = [(address, name) for name, addresses in zone.tasks.items() for address in addresses]
         named = [(address, name) for name, address in zone.hosts.items()]
         named += [(address, name.removeprefix("tasks.")) for address, name in instances]
@@ -78,7 +84,11 @@ class Records:
 
         A name has no records of other types, such as AAAA.
         """
-        if (addresses := self._addresses.get(query.name)) is not None:
+        short_name, _, network = query.name.rpartition(".")
+        addresses = self._addresses.get(query.name)
+        if addresses is None and network in self._networks:
+            addresses = self._addresses.get(short_name)
+        if addresses is not None:
             shuffled = random.sample(addresses, len(addresses)) if query.type in (_A, _ANY) else []
             records = [_record(_A, socket.inet_aton(address)) for address in shuffled]
         elif query.type == _PTR and query.name in self._names:

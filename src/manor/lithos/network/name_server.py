@@ -57,7 +57,8 @@ class _Container:
         found = self.zone_file.stat()
         if (stamp := (found.st_ino, found.st_mtime_ns)) != self._stamp:
             zone = json.loads(self.zone_file.read_bytes())
-            self._records = dns.Records(dns.Zone(zone.get("hosts", {}), zone.get("tasks", {})))
+            networks = tuple(zone.get("networks", ()))
+            self._records = dns.Records(dns.Zone(zone.get("hosts", {}), zone.get("tasks", {}), networks))
             self._stamp = stamp
         return self._records
 
