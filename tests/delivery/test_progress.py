@@ -34,3 +34,20 @@ def test_no_text_is_taken_for_markup_while_a_terminal_shows_progress():
     output = subprocess.run([sys.executable, "-c", program], env=environ, capture_output=True, text=True).stdout
     assert "fe80::b:1 [/data]" in output
     assert "Continue? [y/N]" in output
+
+
+def test_progress_stays_off_the_screen_until_a_question_is_answered():
+    program = """if True:
+        from manor.config.prompt import is_confirmed
+        from manor.delivery.progress import TerminalDisplay
+        display = TerminalDisplay()
+        display.node("build", "ready")
+        print("answer:", is_confirmed(display.say))
+        display.node("node1", "sending")
+        display.close()
+    """
+    environ = os.environ | {"FORCE_COLOR": "1", "TERM": "xterm"}
+    done = subprocess.run([sys.executable, "-c", program], env=environ, input="y\n", capture_output=True, text=True)
+    before, _, after = done.stdout.partition("Continue? [y/N]\n")
+    assert "ready" in before and before.endswith("\x1b[?25h")  # the cursor is visible
+    assert after.startswith("answer: True\n") and "sending" in after and "ready" not in after

@@ -7,6 +7,8 @@ import sys
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
+from manor.config.prompt import BEFORE_QUESTION
+
 PERCENT_STEP: Final = 25  # smaller changes are not printed to a pipe
 
 
@@ -86,9 +88,12 @@ class JsonDisplay:
 
 
 class TerminalDisplay:
-    """One line per node, redrawn on each change."""
+    """One line per node, redrawn on each change. After a question, new lines begin below the answer."""
 
     def __init__(self) -> None:
+        self._start()
+
+    def _start(self) -> None:
         from rich.console import Console
         from rich.live import Live  # imported late: it takes 50 ms
 
@@ -96,6 +101,12 @@ class TerminalDisplay:
         # Whatever the command prints meanwhile passes through this console too.
         self._live = Live(console=Console(markup=False, emoji=False, highlight=False), auto_refresh=False)
         self._live.start()
+        self._is_interrupted = False
+        BEFORE_QUESTION.append(self._make_way)
+
+    def _make_way(self) -> None:
+        self.close()
+        self._is_interrupted = True
 
     def say(self, text: str) -> None:
         self._live.console.print(text, soft_wrap=True)  # commands stay copyable
@@ -103,6 +114,8 @@ class TerminalDisplay:
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table
 
+        if self._is_interrupted:
+            self._start()
         self._rows[name] = format_state(state, percent, error)
         table = Table(box=None, show_header=False)
         for row in list(self._rows.items()):  # another thread may add one
@@ -114,6 +127,9 @@ class TerminalDisplay:
 
     def close(self) -> None:
         self._live.stop()
+        self._is_interrupted = False
+        if self._make_way in BEFORE_QUESTION:
+            BEFORE_QUESTION.remove(self._make_way)
 
 
 class QuietDisplay:
