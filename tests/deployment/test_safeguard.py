@@ -127,6 +127,7 @@ def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acm
     (acme / "shop").mkdir()
     for name in ("other.py", "shop/a b.py", "shop/c.py"):
         (acme / name).touch()
+    (acme / ".gitignore").write_text("compose.yaml")
     git(acme, "add", ".")
     commit(acme, "add the code", 6)
     cluster = Cluster(acme / "shop")
@@ -139,8 +140,12 @@ def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acm
 
     line = "this release is built with uncommitted changes: shop/a b.py"
     assert lines_after_editing("other.py") == []
-    assert lines_after_editing("shop/a b.py") == [line]
-    assert lines_after_editing("shop/c.py") == [f"{line} and 1 more"]
+    (acme / "shop/.vagga").mkdir()
+    for name in (".env", ".env.staging", "db.env", ".DS_Store", ".vagga/cache"):
+        assert lines_after_editing(f"shop/{name}") == []
+    assert lines_after_editing("shop/new.py") == [line.replace("a b", "new")]
+    assert lines_after_editing("shop/a b.py") == [f"{line} and 1 more"]
+    assert lines_after_editing("shop/c.py") == [f"{line} and 2 more"]
 
 
 @pytest.mark.parametrize("url", ["https://git.example.com/globex/shop.git", None])

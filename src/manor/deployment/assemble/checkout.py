@@ -5,6 +5,7 @@ Without git or a repository, nothing is known.
 
 from __future__ import annotations
 
+import itertools
 import os
 import pwd
 import re
@@ -13,6 +14,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from manor.compose.desktop_files import without_desktop_files
 from manor.delivery.origin import Origin
 from manor.http.agent_clock import cluster_time
 
@@ -21,6 +23,7 @@ TEXT_CHARACTERS_MAX: Final = 200
 
 _COMMIT: Final = re.compile("[0-9a-f]{40,64}")
 _URL: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.:-]*://)(?:.*@)?([^?#]*).*", re.DOTALL)
+_LOCAL_FILE: Final = re.compile(r"(^|/)(\.vagga/|\.env[^/]*$)|\.env$")
 _SCP_STYLE: Final = re.compile(r"(?:[^/]*@)?([^/:]+:.*)", re.DOTALL)
 
 
@@ -51,9 +54,15 @@ def read_origin(directory: Path) -> Origin:
 
 
 def uncommitted_files(directory: Path) -> list[str]:
-    """Return the tracked files below a directory that differ from HEAD, relative to the repository."""
-    entries = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=no", "--", ".")
-    return [_plain(entry.split(maxsplit=1)[-1]) for entry in entries.split("\0") if entry]
+    """Return the changed and then the new files below a directory, relative to the repository.
+
+    Nobody commits an env file, `.vagga` or a file manager's own files, so those never count as new.
+    """
+    status = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=normal", "--", ".")
+    entries = [entry.split(maxsplit=1) for entry in status.split("\0") if entry]
+    changed = [entry[-1] for entry in entries if entry[0] != "??"]
+    new = without_desktop_files(entry[-1] for entry in entries if entry[0] == "??")
+    return [_plain(path) for path in (*changed, *itertools.filterfalse(_LOCAL_FILE.search, new))]
 
 
 def commits_apart(directory: Path, commit: str | None) -> tuple[int, int] | None:
