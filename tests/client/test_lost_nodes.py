@@ -58,7 +58,7 @@ def test_a_release_that_failed_is_no_target_and_the_refusal_names_a_command_that
     crashing = report_on_worker(cluster, state="waiting", exit_status=1, error="exit status 1")
     cluster.advance(60)
     assert cluster.manor("rollback") == 1
-    assert "keep no older release" in cluster.output
+    assert "have no older release" in cluster.output
     deploy_next(cluster)
     crashing.clear()
 
@@ -74,7 +74,7 @@ def test_a_release_of_manor_run_is_not_suggested(cluster):
     deploy_next(cluster)
 
     assert cluster.manor("rollback") == 1
-    assert "keep no older release" in cluster.output
+    assert "have no older release" in cluster.output
 
 
 def test_an_update_that_fails_for_a_dead_node_names_it_and_leaves_its_version_a_target(cluster):

@@ -6,9 +6,10 @@ import pytest
 from manor.client.conditions.services import is_stuck
 from manor.model.health.instance_history import mark_crash_loops
 from manor.model.reports import Instance
-from manor.model.responses import Cutover, NodeInfo
+from manor.model.responses import Cutover, InstanceInfo, NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.cutover import find_cutovers
+from manor.model.views.listings import with_report
 from manor.model.views.services import ClusterServices
 
 READY = {"state": "ready", "since": 1}
@@ -112,3 +113,14 @@ def test_an_old_worker_counts_until_it_has_exited(listens, after, is_worker):
     nodes = {"a": node({"shop/web-a.0": {"state": "stopping", "since": 1, "drained": True}})}
     cutovers = find_cutovers(Schedule(schedule), msgspec.convert(nodes, dict[str, NodeInfo]), set())
     assert cutovers == ({"shop": Cutover(workers=["web"])} if is_worker else {})
+
+
+def test_a_crash_loop_is_not_blamed_on_the_check_that_its_next_start_has_yet_to_pass():
+    listed = InstanceInfo(name="", role="", daemon="", process="", version="", node="", state="unknown")
+    refused = "connection to port 8000: Connection refused"
+
+    def error(**fields):
+        return with_report(listed, Instance(state="starting", since=1, error=refused, exit_status=3, **fields)).error
+
+    assert error(crash_loop=True) == f"it last exited with status 3, and is starting again ({refused})"
+    assert error() == refused

@@ -36,8 +36,9 @@ def add_update_options(release: Data, project: Project, diagnostics: Diagnostics
         role = release["role"]
         role["update"]["steps"] = [*role["update"].get("steps", ()), *steps]
         if all(daemon.get("instances", 1) in (0, 1) for daemon in role["daemons"].values()):
-            problem = "a canary needs two or more instances; set `deploy.replicas`, unless `manor scale` has added some"
-            diagnostics.warn(project.at(*_PATH, "steps"), problem)
+            problem = "a canary needs a service with two or more instances and no volume"
+            remedy = "set `deploy.replicas` on one, unless `manor scale` has added some"
+            diagnostics.warn(project.at(*_PATH, "steps"), f"{problem}; {remedy}")
 
 
 class _Reader:

@@ -179,7 +179,9 @@ class Cluster:
                 return host
             if leaderless:
                 return leaderless[0]
-        raise NoConnection(f"no node of cluster `{self.name}` answers: {'; '.join(failures) or 'it has none'}")
+        causes = "; ".join(failures) or "it has none"
+        remedy = "if a server is up, `manor setup` installs and starts manor on it"
+        raise NoConnection(f"no node of cluster `{self.name}` answers: {causes}; {remedy}")
 
 
 def home() -> Path:

@@ -98,7 +98,7 @@ def test_an_update_says_what_it_waits_for() -> None:
     after(play, 1)
     result = play._run(play._input(), True)
     text = insight.explanation("site", result.schedule, members_of(play._input()["nodes"]), result)["update"]
-    assert text == "v1 -> v2, share 50%; waits for hold until `proceed`"
+    assert text == "v1 -> v2, share 50%; waits for somebody to run `manor proceed -p site`"
 
 
 def test_a_policy_is_played_alike_each_time(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

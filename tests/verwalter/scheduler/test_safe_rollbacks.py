@@ -526,7 +526,7 @@ class Agent:
             {"schemas": {}, "unobserved": "why"},
             "shop: it is not known whether the schema has changed since v1: why",
         ),
-        ("v0", {}, "shop: it is not known whether the schema has changed since v0, which has no fingerprint"),
+        ("v0", {}, "shop: it is not known whether the schema has changed since v0, because none was recorded then"),
     ],
 )
 def test_manor_rollback_compares_the_schema_as_it_is_now(target, seen, line):

@@ -38,7 +38,7 @@ def _older_versions(role: RoleInfo) -> list[str]:
 
 def _no_target(name: str, role: RoleInfo) -> DeployFailed:
     older = _older_versions(role)
-    remedy = "the nodes keep no older release, so check out the earlier code and run `manor deploy`"
+    remedy = "the nodes have no older release, so run `manor deploy` with code that works"
     if older:
         version = next((version for version in older if version not in role.failed_versions), older[0])
         remedy = f"`manor rollback -p {name} {version}` starts that release anyway"

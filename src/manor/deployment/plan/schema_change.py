@@ -32,7 +32,9 @@ def describe_schema_since(reads: Connection, project: str, target: str) -> str |
         now = _observe(reads.agent, project, state.data_check.latest.id, _OBSERVED_WITHIN_S)
         return _compare(project, target, left, now)
     if any(setup.volumes for slot in state.slots.values() for setup in slot.daemons.values()):
-        return f"{project}: it is not known whether the schema has changed since {target}, which has no fingerprint"
+        return (
+            f"{project}: it is not known whether the schema has changed since {target}, because none was recorded then"
+        )
     return None
 
 
@@ -60,7 +62,7 @@ def _compare(project: str, target: str, left: LeftData, now: DataObservation) ->
     if left.rewritten:
         return f"warning: {project}: no schema has changed since {target}, but {left.rewritten}"
     if not left.schemas:
-        return f"{project}: manor sees no SQL database in it, and cannot tell whether one elsewhere has changed"
+        return f"{project}: if it uses a database outside the project, that may have changed since {target}"
     caveat = f"; but {now.missing_ledger}" if now.missing_ledger else ""
     return f"{project}: the schema of {', '.join(left.schemas)} has not changed since {target}{caveat}"
 

@@ -70,12 +70,15 @@ def with_report(instance: InstanceInfo, reported: Instance) -> InstanceInfo:
     """Return an instance with what its node says about it."""
     is_looping = reported.crash_loop is True
     is_hopeless = reported.cannot_start
+    error = reported.error
+    if is_looping and error and reported.state == "starting" and reported.exit_status is not None:
+        error = f"it last exited with status {reported.exit_status}, and is starting again ({error})"
     return replace(
         instance,
         state="failing" if is_looping or is_hopeless else _state(reported),
         since=reported.since,
         restarts=reported.restarts,
-        error=reported.error,
+        error=error,
         exited=reported.state in ("completed", "failed"),
         crash_loop=is_looping,
         between_crashes=is_looping and reported.state == "ready",

@@ -226,15 +226,19 @@ def _hold_is_over(role: RoleRound, update: Update, step: Step) -> bool:
     if update.proceed or step.hold <= 0:
         return True
     if math.isinf(step.hold):
-        role.waits_for = "hold until `proceed`"
+        role.waits_for = _proceed_command(role)
         return False
     ends_at = update.hold_ts + int(step.hold * 1000)
     role.wake(ends_at)
-    role.waits_for = f"hold until {_clock(ends_at)}"
+    role.waits_for = f"this step to end at {_clock(ends_at)}"
     if role.now >= ends_at and (doubt := why_undecided(role)):
-        role.waits_for = f"hold while {doubt}, or until `proceed`"
+        role.waits_for = f"a verdict ({doubt}), or for {_proceed_command(role)}"
         return False
     return role.now >= ends_at
+
+
+def _proceed_command(role: RoleRound) -> str:
+    return f"somebody to run `manor proceed -p {role.name}`"
 
 
 def _reached(role: RoleRound, growing: str, share: float, daemons: Sequence[str] = ()) -> bool:
