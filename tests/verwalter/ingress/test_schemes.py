@@ -5,13 +5,14 @@ import http.server
 import ssl
 import subprocess
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from manor.model.ingress.routes import declared_routes
 from manor.verwalter.ingress.plan import IngressPlan
-from manor.verwalter.ingress.schemes import SchemeDetector
+from manor.verwalter.ingress.schemes import _TIMEOUT_S, SchemeDetector
 from manor.verwalter.ingress.tls_hops import SOCKET_PREFIX
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S
 from tests.verwalter.ingress.nginx import Ingress
@@ -52,13 +53,18 @@ def listening(ingress, port, *, tls):
 
 
 @contextlib.contextmanager
+def responding(server):
+    threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+    try:
+        yield
+    finally:
+        server.shutdown()
+
+
+@contextlib.contextmanager
 def serving(ingress, port, *, tls):
-    with listening(ingress, port, tls=tls) as server:
-        threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
-        try:
-            yield
-        finally:
-            server.shutdown()
+    with listening(ingress, port, tls=tls) as server, responding(server):
+        yield
 
 
 def serve_https(ingress, instances=(), **options):
@@ -115,7 +121,7 @@ def test_the_socket_of_a_killed_nginx_prevents_neither_a_start_nor_a_reload():
         wait_until(lambda: ingress.request("blog.test") == (200, "blog.test"), tolerate=OSError)
 
 
-def test_a_customary_port_is_detected_without_a_request_and_again_for_each_release():
+def test_a_port_is_detected_without_a_request_and_again_for_each_release():
     routes = declared_routes("shop/web", {"domains": ["shop.test:8443"]})
     with Ingress() as ingress:
         ingress.serve(routes, versions={"shop/web": "v1"})
@@ -131,15 +137,25 @@ def test_a_customary_port_is_detected_without_a_request_and_again_for_each_relea
             wait_until(lambda: ingress.request("shop.test") == (200, "plain"), tolerate=OSError)
 
 
-@pytest.mark.parametrize("port", [8443, 5001])
 @pytest.mark.parametrize(("tls", "page"), [(True, "shop.test"), (False, "plain")])
-def test_the_first_request_is_served_once_the_scheme_is_decided(port, tls, page):
+def test_the_first_request_is_served_once_the_scheme_is_decided(tls, page):
     with Ingress() as ingress:
-        ingress.serve(declared_routes("shop/web", {"domains": [f"shop.test:{port}"]}))
+        ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:5001"]}))
         wait_until(lambda: ingress.status().undecided_schemes == ["shop/web"], tolerate=OSError)
-        with serving(ingress, port, tls=tls):
+        with serving(ingress, 5001, tls=tls):
             wait_until(lambda: not ingress.status().undecided_schemes, tolerate=FileNotFoundError)
             assert ingress.request("shop.test") == (200, page)
+
+
+def test_a_server_that_listens_before_it_responds_stays_undecided():
+    with Ingress() as ingress, listening(ingress, 5001, tls=True) as server:
+        ingress.serve(declared_routes("shop/web", {"domains": ["shop.test:5001"]}))
+        wait_until(lambda: ingress.status().undecided_schemes == ["shop/web"], tolerate=OSError)
+        time.sleep(_TIMEOUT_S + 2)  # its workers start
+        assert ingress.status().undecided_schemes == ["shop/web"]
+        with responding(server):
+            wait_until(lambda: not ingress.status().undecided_schemes, tolerate=FileNotFoundError)
+            assert ingress.request("shop.test") == (200, "shop.test")
 
 
 def test_a_plain_server_gets_one_valid_request_and_a_later_change_to_https_is_detected(capfd):

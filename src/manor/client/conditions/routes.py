@@ -27,7 +27,7 @@ from manor.model.reports import NodeReport
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.schedule_parts import Schedule
 
-_SCHEME_KNOWN_WITHIN_S: Final = 10.0
+_SCHEME_KNOWN_WITHIN_S: Final = 65.0  # a little longer than the ingress waits for a first response
 
 
 class RouteReport(msgspec.Struct):
@@ -96,7 +96,7 @@ class RoutesServed:
         if self._survey.testing and snapshot.now - self._opened_at < _SCHEME_KNOWN_WITHIN_S:
             self._survey.testing = _nodes_testing_schemes(self._testable(snapshot, closed.value), snapshot.brief_nodes)
             if self._survey.testing:
-                return Waiting("a test of whether the service speaks HTTPS", self._survey.testing)
+                return Waiting("the service to respond to a first request", self._survey.testing)
         has_domains = any(route.domain for route in self._routes)
         certificates = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
         return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))

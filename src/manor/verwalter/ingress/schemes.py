@@ -1,8 +1,8 @@
 """Find the services that speak HTTPS, for routes without a `scheme`.
 
 A port's number does not tell, so the ingress tests it: when it first listens, and once in each later release if it
-has spoken TLS before, has a customary number, or fails a request as a TLS server would. A plain server logs a handshake
-as a bad request, so a port that is probably plain gets one only if it fails a plain request.
+has spoken TLS before, or fails a request as a TLS server would. A plain server logs a handshake as a bad request,
+so a port that is not known for TLS gets one only if it fails a plain request.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
     import ssl
 
 _FILE: Final = "tls-ports.json"  # for the runner's successor
-_CUSTOMARY_PORTS: Final = (443, 8443, 9443)
 _MISMATCH_STATUSES: Final = (b"400", b"502")
 _TLS_RECORDS: Final = (b"\x15", b"\x16")  # an alert, or a handshake
 _TIMEOUT_S: Final = 5.0
+_FIRST_RESPONSE_TIMEOUT_S: Final = 60.0  # a server may listen long before its workers have started
 _CLOSED_RETRY_S: Final = 1.0
 _BACKOFF_MAX_S: Final = 60.0
 
@@ -43,35 +43,25 @@ class _Port(msgspec.Struct):
     address: tuple[str, int]
     host: str
     is_tls: bool
-    is_new: bool  # it has not been tested in any release
+    is_new: bool  # no test has had a result, in this release or an earlier one
     has_failed: bool = False
-    has_declined: bool = False  # to speak TLS
     test_at: float = 0.0
     backoff_s: float = 0.5
 
     @property
-    def is_likely_tls(self) -> bool:
-        return self.is_tls or self.address[1] in _CUSTOMARY_PORTS
-
-    @property
     def needs_test(self) -> bool:
-        return self.is_new or self.has_failed or self.is_likely_tls
-
-    @property
-    def is_undecided(self) -> bool:
-        return not self.has_declined and (self.is_new or self.address[1] in _CUSTOMARY_PORTS)
+        return self.is_new or self.has_failed or self.is_tls
 
     def test(self) -> None:
         """Learn the port's protocol, or set the time of the next attempt. Blocks."""
         try:
-            response = None if self.is_likely_tls else _send_plain_request(self.address, self.host)
+            response = None if self.is_tls else _send_plain_request(self.address, self.host)
             if response is None:
                 response = _offer_handshake(self.address)
         except OSError:
             self.test_at = time.monotonic() + _CLOSED_RETRY_S
             return
-        self.has_declined = response not in _TLS_RECORDS
-        if self.has_declined:  # a TLS port stays undecided until the plan has its scheme
+        if response not in _TLS_RECORDS:  # a TLS port stays undecided until the plan has its scheme
             self.is_new = False
         if response:
             self.is_tls = response in _TLS_RECORDS
@@ -138,7 +128,7 @@ class SchemeDetector:
             service
             for service, ports in self._ports.items()
             for number, port in ports.items()
-            if port.is_undecided and (service, number) not in self._tls
+            if port.is_new and (service, number) not in self._tls
         ]
 
 
@@ -164,6 +154,7 @@ def _send_plain_request(address: tuple[str, int], host: str) -> bytes | None:
     request = f"HEAD / HTTP/1.1\r\nHost: {host}\r\nUser-Agent: manor-probe\r\nConnection: close\r\n\r\n"
     with socket.create_connection(address, _TIMEOUT_S) as connection:
         try:
+            connection.settimeout(_FIRST_RESPONSE_TIMEOUT_S)
             connection.sendall(request.encode())
             response = connection.recv(2**16)
         except TimeoutError:
