@@ -34,13 +34,13 @@ def test_a_shared_network_joins_only_the_services_that_are_in_it():
 
 
 def test_a_name_may_end_in_a_network_of_the_container_unless_that_could_be_a_top_level_domain():
-    zone = dns.Zone({"db": "10.216.0.1"}, {"shop-db-1": ["10.216.0.1"]}, ("shop_default", "data"))
+    zone = dns.Zone({"db": "10.216.0.1"}, {"shop-db-1": ["10.216.0.1"]}, ("shop_default", "my-ops", "data"))
 
     def address(name):
         response = dns.Records(zone).respond(dns.parse_query(query(name)), 512)
         return response and tuple(response[-4:])
 
-    assert address("db.shop_default") == address("shop-db-1.SHOP_default") == (10, 216, 0, 1)
+    assert address("db.shop_default") == address("shop-db-1.SHOP_default") == address("db.my-ops") == (10, 216, 0, 1)
     assert address("db.blog_default") is address("db.data") is address("web.shop_default") is None
 
 

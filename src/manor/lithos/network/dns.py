@@ -69,8 +69,7 @@ class Records:
     def __init__(self, zone: Zone) -> None:
         self._addresses = {name.lower(): addresses for name, addresses in zone.tasks.items()}
         self._addresses |= {name.lower(): [address] for name, address in zone.hosts.items()}
-        # No top-level domain has an underscore, so these hide no public name.
-        self._networks = {network.lower() for network in zone.networks if "_" in network}
+        self._networks = {name for name in map(str.lower, zone.networks) if not _may_be_top_level_domain(name)}
         instances = [(address, name) for name, addresses in zone.tasks.items() for address in addresses]
         named = [(address, name) for name, address in zone.hosts.items()]
         named += [(address, name.removeprefix("tasks.")) for address, name in instances]
@@ -100,6 +99,11 @@ class Records:
         fitting = records[: bytes_left // len(records[0])] if records else []
         truncated = _TRUNCATED if len(fitting) < len(records) else 0
         return _response(query, _AUTHORITATIVE | truncated, fitting)
+
+
+def _may_be_top_level_domain(label: str) -> bool:
+    """Return whether names that end in this label could hide public ones."""
+    return label.isalpha() or label.startswith("xn--")
 
 
 def server_failure(query: Query) -> bytes:
