@@ -92,7 +92,16 @@ def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(pro
 
 @pytest.mark.parametrize(
     "name",
-    [".DS_Store", "._a.sql", "__MACOSX/b/._c", ".localized", "Icon\r", "Thumbs.db", "desktop.ini", "a:Zone.Identifier"],
+    [
+        ".DS_Store",
+        "._a.sql",
+        "__MACOSX/b/._c",
+        ".Trashes/501/a",
+        "Icon\r",
+        "Thumbs.db",
+        "desktop.ini",
+        "a:Zone.Identifier",
+    ],
 )
 def test_a_file_managers_own_files_change_nothing(project, tmp_path, name):
     def outcome(files):

@@ -13,6 +13,10 @@ DESKTOP_FILES: Final = (
     "__MACOSX",  # the directory in which a Mac's zip files have those
     ".localized",
     "Icon\r",  # a folder's custom icon
+    ".Trashes",  # these four are at the top of a disk
+    ".fseventsd",
+    ".Spotlight-V100",
+    ".TemporaryItems",
     "Thumbs.db",
     "desktop.ini",
     "Desktop.ini",
