@@ -117,10 +117,12 @@ def test_a_release_records_its_origin(acme):
     assert cluster.check(acme) == ""
     origin = origin_of(cluster.check_built("data")[1])
     assert origin.repository == "https://git.example.com/acme/shop.git" and b"token" not in msgspec.json.encode(origin)
-    assert (origin.deployer, origin.subject, origin.dirty) == ("ann@example.com", "fix the cart", False)
+    assert (origin.deployer, origin.subject, origin.dirty) == ("ann@example.com", "fix the cart", True)
     assert origin.commit == (acme / ".git/refs/heads" / origin.branch).read_text().strip()
     git(acme, "add", "compose.yaml")
     assert read_origin(acme).dirty
+    commit(acme, "add the Compose file", 6)
+    assert not read_origin(acme).dirty
 
 
 def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acme):

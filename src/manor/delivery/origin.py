@@ -32,7 +32,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         deployed_at, committed_at: ms since 1970.
         repository: the remote's URL, without credentials.
         directory: the project's place in the repository; empty at its top.
-        dirty: tracked files had uncommitted changes.
+        dirty: the repository had uncommitted changes or new files.
         holds_connections: its manor makes connections wait during a pause, so this release gets that by default.
         root_commit: the first commit, which identifies a repository without a remote.
         compose_file: the name of the first one, which tells apart the projects of one directory.

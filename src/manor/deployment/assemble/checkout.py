@@ -48,17 +48,19 @@ def read_origin(directory: Path) -> Origin:
         commit=commit,
         subject=_plain(subject.strip()),
         committed_at=int(committed_at) * 1000,
-        dirty=bool(_git(directory, "status", "--porcelain", "--untracked-files=no")),
+        dirty=bool(_differences(directory, ":/")),
         root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", "HEAD"),
     )
 
 
 def uncommitted_files(directory: Path) -> list[str]:
-    """Return the changed and then the new files below a directory, relative to the repository.
+    """Return the changed and then the new files below a directory, relative to the repository."""
+    return _differences(directory, ".")
 
-    Nobody commits an env file, `.vagga` or a file manager's own files, so those never count as new.
-    """
-    status = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=normal", "--", ".")
+
+def _differences(directory: Path, pathspec: str) -> list[str]:
+    """Nobody commits an env file, `.vagga` or a file manager's own files, so those never count as new."""
+    status = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=normal", "--", pathspec)
     entries = [entry.split(maxsplit=1) for entry in status.split("\0") if entry]
     changed = [entry[-1] for entry in entries if entry[0] != "??"]
     new = without_desktop_files(entry[-1] for entry in entries if entry[0] == "??")

@@ -60,7 +60,7 @@ def check_provenance(connection: Connection, provenance: Provenance, *, strict: 
 
 def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
     """Yield a notice if the project has uncommitted changes. Those elsewhere in its repository do not count."""
-    files = uncommitted_files(provenance.root or provenance.directory) if provenance.origin.commit else []
+    files = uncommitted_files(provenance.root or provenance.directory) if provenance.origin.dirty else []
     if files:
         others = f" and {len(files) - 1} more" if len(files) > 1 else ""
         yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
