@@ -10,6 +10,7 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.tables import span_ms
+from manor.client.wait import to_stderr
 from manor.config.errors import ManorError
 from manor.deployment.execute.ingress_changes import wait_for_certificates
 from manor.deployment.node_features import require_feature
@@ -31,6 +32,8 @@ def _run(context: Context) -> None:
     context.print_listing(
         certificates, ("DOMAIN", "PROJECT", "SOURCE", "EXPIRES", "STATE"), list(map(_row, certificates))
     )
+    if options.action == "renew":
+        to_stderr("the order is only queued; `manor certificate list` will show its result")
 
 
 def _arguments(parser: Parser) -> None:
