@@ -310,7 +310,8 @@ def test_a_completed_global_service_does_not_run_again_after_a_drain(user, tmp_p
 def test_a_session_stays_on_its_instance_and_host_mode_keeps_the_address(user, tmp_path):
     manor = partial(user.manor, checkout(tmp_path))
     (tmp_path / "compose.yaml").write_text(CHAT)
-    assert not user.warnings(tmp_path, "deploy")
+    # The nodes cannot resolve this domain, which the command reports if they have tried by then.
+    assert all("chat.test has no certificate yet" in warning for warning in user.warnings(tmp_path, "deploy"))
     nodes = user.cluster.names
 
     def instances_of(browser):

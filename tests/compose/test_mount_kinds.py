@@ -128,7 +128,7 @@ def test_each_guess_is_printed_until_it_is_recorded(project):
     services = {"app": ["./site:/s", "./certs:/c:ro", "./tls.key:/k:ro", "./data:/data"]}
     first = project(services, ["site/a", "certs/key.pem", "tls.key"])
     writable, plain, encrypted = guesses(first)
-    assert writable.startswith("shop: site is files")
+    assert writable.startswith("shop: site is copied from here with each release")
     assert "unencrypted" in plain and plain.endswith(": certs")
     assert encrypted.endswith("encrypted because of their names: tls.key")
     assert "data is treated as data, because it is missing" in first.warnings
