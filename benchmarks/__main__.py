@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import importlib
 import platform
 import sys
@@ -76,13 +77,15 @@ def main() -> int:
     size = Size.SMALL if options.small else Size.FULL
     print(f"{platform.machine()}, Linux {platform.release()}, Python {platform.python_version()}, {size.value} input")
     failed = False
+    results = sys.stdout
     for name in options.names or BENCHMARKS:
         print(f"\n{name}", flush=True)
         try:
-            for row in _run(name, size):
-                judged = row if size is Size.FULL else replace(row, at_most=None)
-                print(f"  {judged}", flush=True)
-                failed |= judged.is_too_much
+            with contextlib.redirect_stdout(sys.stderr):  # such as the progress of a first build of the nodes' image
+                for row in _run(name, size):
+                    judged = row if size is Size.FULL else replace(row, at_most=None)
+                    print(f"  {judged}", file=results, flush=True)
+                    failed |= judged.is_too_much
         except PeerMissing as missing:
             print(f"  not measured: {missing}")
             failed = True

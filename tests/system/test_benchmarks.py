@@ -51,6 +51,18 @@ def test_a_figure_above_what_may_be_is_a_failure(
     assert ("TOO MUCH: at most 0.5 x" in capsys.readouterr().out) == bool(status)
 
 
+def test_only_results_go_to_standard_output(monkeypatch, capsys):
+    def run(size):
+        print("building the nodes' image")
+        yield measure.Row("a restart", 1, "s")
+
+    monkeypatch.setattr(lithos_many, "run", run)
+    monkeypatch.setattr(sys, "argv", ["benchmarks", "lithos_many"])
+    assert benchmarks.__main__.main() == 0
+    output = capsys.readouterr()
+    assert "a restart" in output.out and "building" not in output.out and "building" in output.err
+
+
 def test_a_part_is_chosen_by_name(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(against_docker, "run", lambda size, parts: [measure.Row(f"ran {parts}", 1, "s")])
     monkeypatch.setattr(sys, "argv", ["benchmarks", "against_docker:orders"])
