@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from manor.backup import history, restore_plan
 from manor.volumes.pin import VolumePin
-from tests.simulation_size import seeds
+from tests.simulation_size import chunks, seeds
 from tests.volumes.sequences import LAST_COPY, LOST_WRITE, WRONG_DATA, Violation, World, play_sequence
 
 
 @pytest.mark.simulate
-def test_sequences_hold_the_invariants():
-    counts = sum(map(play_sequence, seeds(5000, 500, 200)), Counter())
+@pytest.mark.parametrize("chunk", chunks(seeds(5000, 500, 200), 500), ids=lambda chunk: f"from seed {chunk[0]}")
+def test_sequences_hold_the_invariants(chunk):
+    counts = sum(map(play_sequence, chunk), Counter())
     assert counts.keys() == {"DONE", "FAILED", "promoted", "stale backups", "expired", "refused"}
 
 
