@@ -14,7 +14,7 @@ import pytest
 
 from manor.compose.parser.loader import Selection
 from manor.packaging.sources import SHARE
-from tests.system.releases import FIFTH, FIRST, FOURTH, LAST, SECOND, THIRD, require
+from tests.system.releases import FIFTH, FIRST, FOURTH, LAST, SECOND, SIXTH, THIRD, require
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
@@ -118,7 +118,7 @@ def problems(module, released):
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
-@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, FOURTH, FIFTH, LAST])
+@pytest.mark.parametrize("commit", [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, LAST])
 def test_released_calls_are_still_accepted(commit):
     checked = [
         (f"{name}:{definition}", problem)

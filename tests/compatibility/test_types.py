@@ -1,4 +1,4 @@
-"""What the last release returned, stored or accepted still has that type, or an adapter covers the difference.
+"""What the last two releases returned, stored or accepted still has that type, or an adapter covers the difference.
 
 Annotations are compared as text, after each class in them is given its current name.
 """
@@ -13,7 +13,7 @@ import pytest
 
 from manor.compatibility.changes import changes_of
 from tests.compatibility.test_signatures import FUNCTIONS, released_modules
-from tests.system.releases import LAST
+from tests.system.releases import LAST, SIXTH
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -149,7 +149,8 @@ def is_retired(function):
 
 
 def test_every_changed_type_has_an_adapter():
-    found = [difference for module in released_modules(LAST) for difference in ReleasedModule(*module).differences()]
+    modules = (*released_modules(SIXTH), *released_modules(LAST))
+    found = [difference for module in modules for difference in ReleasedModule(*module).differences()]
     harmless = set(" ".join(HARMLESS.values()).split())
     assert [f"{place}: {then} became {now}" for place, then, now in found if place not in harmless] == []
     assert harmless == {place for place, _, _ in found}

@@ -16,7 +16,8 @@ SECOND = "fd6cf22"
 THIRD = "abaa6b83"
 FOURTH = "a6bd35c7"
 FIFTH = "54c90977"
-LAST = "a98046b6"
+SIXTH = "a98046b6"
+LAST = "8edf0a91"
 
 _CACHE = Path("/var/cache/manor-tests/releases")
 _CHECK_OUT = """

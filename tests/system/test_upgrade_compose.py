@@ -158,7 +158,7 @@ def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
         assert written() == ["photo", "row", "logo"]
 
 
-@pytest.mark.parametrize("commit", [releases.FIFTH, pytest.param(releases.LAST, marks=pytest.mark.smoke)])
+@pytest.mark.parametrize("commit", [releases.FIFTH, releases.SIXTH, pytest.param(releases.LAST, marks=pytest.mark.smoke)])
 def test_a_compose_project_of_a_recent_release(tmp_path, commit):
     with deployed_by(commit, tmp_path) as wiki:
         upgrade_without_a_restart(wiki, tmp_path)
@@ -173,7 +173,7 @@ def test_a_compose_project_of_a_recent_release(tmp_path, commit):
 
 
 def test_a_node_without_continuous_backups_is_not_expected_to_take_a_last_one(tmp_path):
-    with deployed_by(releases.LAST, tmp_path, nodes=1) as wiki:
+    with deployed_by(releases.SIXTH, tmp_path, nodes=1) as wiki:
         volume = wiki.cluster.file("node1", "/var/lib/manor/volumes/wiki/data")
         assert volume.exists()
         assert not Deployer(wiki.cluster, tmp_path, None).warnings(wiki.directory, "down", "-v", "--yes")
