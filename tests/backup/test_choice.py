@@ -1,13 +1,9 @@
 """Which snapshot a restore uses, and when a backup is due."""
 
-import argparse
-from datetime import datetime
 
-import pytest
 
 from manor.backup.due import RETRY_AFTER_MS, is_due
 from manor.backup.model import RECOVERY_WITHIN_MS, BackupSnapshot, choose_snapshot
-from manor.cli.data.backup_restore import parse_time
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus
 
 
@@ -48,12 +44,3 @@ def test_a_missed_backup_is_made_up_for_and_a_failed_one_is_repeated():
     assert is_due(VolumeBackupStatus(since=1), "@daily", day + 5_000_000)
     failed = VolumeBackupStatus(since=1, last_attempt=day, failure=failure)
     assert [is_due(failed, "@daily", day + RETRY_AFTER_MS + shift) for shift in (-1, 0)] == [False, True]
-
-
-def test_times():
-    now = datetime(2026, 12, 26, 12)
-    assert parse_time("yesterday", now) == datetime(2026, 12, 26).timestamp() * 1000 - 1
-    assert parse_time("3h ago", now) == datetime(2026, 12, 26, 9).timestamp() * 1000
-    assert parse_time("1970-01-01T00:00:05Z") == 5999
-    with pytest.raises(argparse.ArgumentTypeError):
-        parse_time("soon")

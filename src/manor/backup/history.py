@@ -41,6 +41,16 @@ def format_time(ms: int) -> str:
     return f"{datetime.fromtimestamp(ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
+def format_moment(ms: int) -> str:
+    """Return the text that `--at` reads as exactly this moment."""
+    return f"{format_time(ms).removesuffix('Z')}{format_fraction(ms)}Z"
+
+
+def format_fraction(ms: int) -> str:
+    """Return what follows the seconds of a moment. Without a fraction, a time means the end of its second."""
+    return "" if ms % 1000 == 999 else f".{ms % 1000:03}"
+
+
 def short_id(snapshot: BackupSnapshot) -> str:
     return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
 

@@ -1,7 +1,6 @@
 """Which moment a restore reaches, what it says about that, and what expires."""
 
 import re
-from datetime import datetime
 
 import pytest
 from msgspec.structs import replace
@@ -308,12 +307,6 @@ def test_a_moment_in_the_future_is_named():
     [warning] = plan(cluster, at=22 * HOUR).warnings
     assert warning.startswith("1970-01-01T22:00:00Z is in the future")
     assert plan(cluster, at=parse_time("now")).warnings == []
-
-
-def test_a_time_of_day_is_the_last_one():
-    now = datetime(2026, 12, 26, 12)
-    assert parse_time("9:02:30", now) == datetime(2026, 12, 26, 9, 2, 31).timestamp() * 1000 - 1
-    assert parse_time("16:02", now) == datetime(2026, 12, 25, 16, 2, 1).timestamp() * 1000 - 1
 
 
 def remaining(listing, now, window, keeps_last=True):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import re
-from datetime import datetime, timedelta
+from datetime import date, datetime, time, timedelta
+from typing import Final
 
+from manor.backup.history import format_fraction, format_moment
 from manor.backup.restore_plan import END_OF_TIME_MS, RestoreRequest
 from manor.cli.data.fencing import confirm_and_fence
 from manor.client.snapshot import ClusterSnapshot
@@ -16,25 +19,77 @@ from manor.volume_operations.fencing import lifting_fences_on_failure
 from manor.volume_operations.release_times import fetch_periods, moment_before
 from manor.volume_operations.restore import Restore
 
+_DAY: Final = "(?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}|[0-9]{8})"
+_FRACTION: Final = "(?P<fraction>[.,][0-9]{1,9})?"
+_ZONE: Final = "(?: ?(?P<zone>Z|UTC|[+-][0-9]{2}(?::?[0-5][0-9])?))?"
+_TIME_FORMS: Final = (
+    rf"(?:{_DAY}[ T])?(?P<hour>[0-9]{{1,2}}):(?P<minute>[0-9]{{2}})(?::(?P<second>[0-9]{{2}}){_FRACTION})?{_ZONE}",
+    rf"{_DAY}T(?P<hour>[0-9]{{2}})(?P<minute>[0-9]{{2}})(?:(?P<second>[0-9]{{2}}){_FRACTION})?{_ZONE}",
+    rf"{_DAY}[ T](?P<hour>[0-9]{{2}})(?P<zone>Z)?",
+)
+_EXAMPLES: Final = "write `16:02:30`, `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00:00.250+01:00`"
+
 
 def parse_time(text: str, now: datetime | None = None) -> int:
-    """Return the last millisecond that `--at` includes. A day means its end; a time without an offset is local."""
-    now = now or datetime.now()
+    """Return the moment that `--at` names, in ms. A time without an offset is local.
+
+    A day means its end, and so does a second without a fraction, as in the times that manor prints.
+    """
     if text == "now":
         return END_OF_TIME_MS  # a node's clock may be ahead
-    text = str(now.date() - timedelta(days=1)) if text == "yesterday" else text
-    try:
-        if text.endswith(" ago"):
-            return int((now.timestamp() - parse_duration(text.removesuffix(" ago"))) * 1000)
-        if re.fullmatch("[0-9]{1,2}(:[0-9]{2}){1,2}", text):  # the last time that a clock has shown this
-            today = datetime.fromisoformat(f"{now.date()} {text.zfill(len(text) + (text[1] == ':'))}")
-            text = str(today if today <= now else today - timedelta(days=1))
-        length = timedelta(days=1) if re.fullmatch("[0-9-]+", text) else timedelta(seconds=1)
-        return int((datetime.fromisoformat(text) + length).timestamp() * 1000) - 1
-    except (ValueError, OverflowError):
-        raise argparse.ArgumentTypeError(
-            "write `16:02:30`, `yesterday`, `3h ago`, `2026-12-24` or `2026-12-24 18:00`"
-        ) from None
+    with contextlib.suppress(ValueError, OverflowError):
+        moment = _read_time(text.strip(), (now or datetime.now()).astimezone())
+        if moment >= 0:
+            return moment
+    raise argparse.ArgumentTypeError(_EXAMPLES)
+
+
+def _read_time(text: str, now: datetime) -> int:
+    if text.endswith(" ago"):
+        return int((now.timestamp() - parse_duration(text.removesuffix(" ago"))) * 1000)
+    if text == "yesterday":
+        return _start_of_day(now.date()) - 1
+    if re.fullmatch(_DAY, text):
+        return _start_of_day(date.fromisoformat(text) + timedelta(days=1)) - 1
+    found = next(filter(None, (re.fullmatch(form, text) for form in _TIME_FORMS)), None)
+    if found is None:
+        raise ValueError(text)
+    parts = found.groupdict("")
+    zone = time.fromisoformat(f"00:00{parts['zone'].replace('UTC', 'Z')}").tzinfo
+    clock = time(*(int(parts.get(unit) or 0) for unit in ("hour", "minute", "second")), 0, zone)
+    day = date.fromisoformat(parts["day"]) if parts["day"] else _last_day_with(clock, now)
+    fraction = parts.get("fraction") or ".999"
+    return 1000 * _only_timestamp(datetime.combine(day, clock)) + int(fraction[1:4].ljust(3, "0"))
+
+
+def _start_of_day(day: date) -> int:
+    return 1000 * int(datetime.combine(day, time()).timestamp())
+
+
+def _last_day_with(clock: time, now: datetime) -> date:
+    """Return the last day on which a clock has shown, or skipped, this time."""
+    today = now.astimezone(clock.tzinfo).date()
+    has_passed = min(_timestamps(datetime.combine(today, clock))) <= now.timestamp()
+    return today if has_passed else today - timedelta(days=1)
+
+
+def _timestamps(wall: datetime) -> tuple[int, int]:
+    """Return a time by the offsets before and after a change of the clocks. They are equal outside that hour."""
+    return int(wall.timestamp()), int(wall.replace(fold=1).timestamp())
+
+
+def _only_timestamp(wall: datetime) -> int:
+    first, second = _timestamps(wall)
+    if first == second:
+        return first
+    event = "repeat" if first < second else "skip"  # PEP 495
+    readings = " or ".join(f"`{datetime.fromtimestamp(one).astimezone()}`" for one in sorted((first, second)))
+    raise argparse.ArgumentTypeError(f"the clocks of this time zone {event} {wall}; write {readings}")
+
+
+def _describe_moment(moment: int) -> str:
+    local = datetime.fromtimestamp(moment // 1000).astimezone()
+    return f"the moment is {local:%Y-%m-%d %H:%M:%S}{format_fraction(moment)} {local:%Z}, or {format_moment(moment)}"
 
 
 def _moment_before(nodes: BackupNodes, name: str, version: str) -> int:
@@ -69,6 +124,8 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     operation = None if is_dry_run else restoration.resume()
     if operation is None:
         checked = restoration.plan()
+        if request.at is not None and request.at != END_OF_TIME_MS:
+            print(_describe_moment(request.at))
         print(*checked.describe(), sep="\n", flush=True)
         for warning in checked.plan.warnings:
             nodes.transfer.say(f"warning: {warning}")
