@@ -20,6 +20,7 @@ from manor.volumes.pin import RestorePoint
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
+END_OF_TIME_MS: Final = 2**62  # of `--at now`
 CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
 
 
@@ -59,6 +60,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
     consistent: int  # it cannot end before this position
     base_time: int = 0
     moment: int | None = None  # it has the commits up to this time; None: all
+    end: int = 0  # it has no WAL from this position on; an older client does not say
 
 
 class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,6 +132,11 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     def needs_continuous_backups(self) -> bool:
         """Whether only a node that knows them can restore it."""
         return self.replay is not None or self.later_files is not None
+
+    @property
+    def is_whole_stream(self) -> bool:
+        """Whether it is a replay of all the WAL that was saved, and not up to a moment."""
+        return self.replay is not None and self.replay.moment is None
 
     @property
     def recorded_time(self) -> int:

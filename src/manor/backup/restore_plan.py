@@ -13,7 +13,7 @@ from manor.backup.continuous import plan as continuous_plan
 from manor.backup.continuous.model import Listing
 from manor.backup.continuous.unsaved_content import UnsavedContent, describe_nearest_moments, refuse_unsaved_content
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
-from manor.backup.model import OFF_SITE, STORED, BackupSnapshot, PublishedPoint, is_future
+from manor.backup.model import END_OF_TIME_MS, OFF_SITE, STORED, BackupSnapshot, PublishedPoint, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.client.tables import span_ms
 from manor.config.errors import ManorError
@@ -24,7 +24,6 @@ from manor.volumes.pin import RestorePoint, State, VolumePin
 from manor.volumes.space import Space, format_size
 
 _Condition = Literal["live", "lost", "new"]
-END_OF_TIME_MS: Final = 2**62  # of `--at now`
 _WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
 
 

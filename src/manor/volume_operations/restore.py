@@ -11,6 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup.config import NOT_ENABLED
+from manor.backup.continuous.moments import with_all_wal
+from manor.backup.history import format_moment
 from manor.backup.model import STORED
 from manor.backup.restore_plan import (
     ClusterFacts,
@@ -82,13 +84,10 @@ class Restore:
     def run(self, checked: CheckedPlan) -> Operation:
         """Replace the volumes, and wait for their services."""
         access = self.nodes.transfer
-        plan = checked.plan
+        plan = _with_writes_until_fences(self.nodes, checked.plan, self.request.name.partition("/")[0])
         facts = _pin_shipped_directories(self.nodes, plan, checked.facts)
         steps = [_operation_step(step, facts) for step in plan.steps]
         chosen = chosen_backups(plan, self.request, facts)
-        # A node that was only cut off has taken writes until its fence. A replay to the end gets them too.
-        if any(step.snapshot and step.snapshot.replay and step.snapshot.replay.moment is None for step in plan.steps):
-            self.nodes.catch_up(self.request.name.partition("/")[0], access.set_fences)
         mounts = {step.volume: step.snapshot.mount for step in plan.steps if step.snapshot and step.snapshot.mount}
         operation = Operation(
             reason="a restore",
@@ -137,6 +136,25 @@ class CheckedPlan:
                 needs.setdefault(step.node, []).append(space)
         for node, spaces in needs.items():
             require_space(node, spaces)
+
+
+def _with_writes_until_fences(nodes: BackupNodes, plan: RestorePlan, project: str) -> RestorePlan:
+    """Extend the replays of all that was saved by what a node that was only cut off has taken until it was stopped."""
+    replays = [step.snapshot for step in plan.steps if step.snapshot is not None and step.snapshot.is_whole_stream]
+    if not replays or not nodes.transfer.set_fences:
+        return plan
+    nodes.catch_up(project, nodes.transfer.set_fences)
+    listing = nodes.list_snapshots().continuous
+    steps = []
+    for step in plan.steps:
+        snapshot = step.snapshot
+        if snapshot is not None and snapshot.is_whole_stream:
+            snapshot = with_all_wal(snapshot, listing)
+            if snapshot != step.snapshot:
+                reach = f"{step.volume} reaches {format_moment(snapshot.time)}"
+                nodes.transfer.say(f"{snapshot.node} has taken writes until it was stopped, so {reach}")
+        steps.append(dataclasses.replace(step, snapshot=snapshot))
+    return dataclasses.replace(plan, steps=steps)
 
 
 def _pin_shipped_directories(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> ClusterFacts:

@@ -95,6 +95,19 @@ def test_a_stream_is_cut_at_the_moment_although_its_clock_was_set_back_later():
     assert (candidate.time, candidate.replay.moment) == (6 * HOUR, 12 * HOUR)
 
 
+@pytest.mark.parametrize(("at", "moment"), [(12 * HOUR, 12 * HOUR), (21 * HOUR, 20 * HOUR), (None, None)])
+def test_a_replay_names_where_it_ends(at, moment):
+    (candidate,) = moments.candidates(streamed("s", 5, 20), at)
+    assert (candidate.replay.moment, candidate.replay.end) == (moment, 2000)
+
+
+def test_a_replay_of_all_that_was_saved_is_extended_from_its_own_base():
+    (planned,) = moments.candidates(streamed("s", 5, 20), None)
+    longer = moments.with_all_wal(planned, streamed("s", 5, 23, bases=[5, 21]))
+    assert (longer.id, longer.time, longer.replay.redo, longer.replay.end) == ("s-5.", 23 * HOUR, 500, 2300)
+    assert moments.with_all_wal(planned, streamed("s", 5, 10)) == planned
+
+
 def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
     listing = joined(streamed("s", 5, 20, bases=[5, 15]), streamed("t", 22, 30))
     del listing.pieces[5]  # of hour 10

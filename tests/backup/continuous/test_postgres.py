@@ -90,6 +90,19 @@ def test_a_database_returns_to_any_moment_twice_in_a_row(machine, node, request,
     assert problems(database) is None
 
 
+@pytest.mark.parametrize("is_timed", [True, False])
+def test_wal_that_is_uploaded_after_the_plan_is_not_replayed(machine, node, request, is_timed):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service()
+    database.query("insert into t values (1)")
+    database.wait_until_covered()
+    [planned] = database.replays(database.moment() if is_timed else None)
+    database.query("delete from t")
+    database.wait_until_covered()
+    database.restore_from(planned)
+    assert database.rows() == [0, 1]
+
+
 @pytest.mark.parametrize(
     "seed", [1, pytest.param(2, marks=pytest.mark.backups), pytest.param(3, marks=pytest.mark.backups)]
 )

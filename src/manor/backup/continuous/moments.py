@@ -15,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manor.backup.continuous.model import Base, Listing, Piece, Stream, unbroken_run
-from manor.backup.model import BackupSnapshot, Replay
+from manor.backup.model import END_OF_TIME_MS, BackupSnapshot, Replay
 from manor.volumes.pin import Arrival
 
 
@@ -48,15 +48,33 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     for pieces in listing.streams().values():
         usable = [reach for reach in _usable_bases(listing, pieces) if at is None or reach.base.time <= at]
         if usable:
-            base, snapshot, until, latest, _ = max(
-                usable, key=lambda reach: (reach.until if at is None else min(reach.until, at), reach.base.end)
-            )
-            moment = at if at is not None and at < latest else None
-            replay = Replay(
-                stream=pieces[0].stream.id, redo=base.redo, consistent=base.end, base_time=snapshot.time, moment=moment
-            )
-            found.append(replace(snapshot, time=until if at is None else min(at, until), replay=replay))
+            best = max(usable, key=lambda reach: (reach.until if at is None else min(reach.until, at), reach.base.end))
+            found.append(_as_backup(pieces[0].stream, best, at))
     return found
+
+
+def _as_backup(stream: Stream, reach: _Reach, at: int | None) -> BackupSnapshot:
+    """Return a base with its replay, which ends where it is planned, whatever is uploaded afterwards."""
+    replay = Replay(
+        stream=stream.id,
+        redo=reach.base.redo,
+        consistent=reach.base.end,
+        base_time=reach.snapshot.time,
+        moment=None if at is None or at == END_OF_TIME_MS else min(at, reach.latest),
+        end=reach.end,
+    )
+    return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
+
+
+def with_all_wal(planned: BackupSnapshot, listing: Listing) -> BackupSnapshot:
+    """Return a planned replay with all that a later listing has of its stream."""
+    assert planned.replay is not None
+    pieces = listing.streams().get(planned.replay.stream, [])
+    for reach in _usable_bases(listing, pieces):
+        if reach.snapshot.id == planned.id and reach.end > planned.replay.end:
+            longer = _as_backup(pieces[0].stream, reach, None)
+            return replace(planned, time=longer.time, replay=longer.replay)
+    return planned
 
 
 def beginnings(listing: Listing) -> Iterator[BackupSnapshot]:

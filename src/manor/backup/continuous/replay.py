@@ -32,15 +32,17 @@ class FetchedWal:
 
 
 def _needed_pieces(restic: Restic, replay: Replay) -> list[Piece]:
-    """Return the pieces to download. They are listed anew, because a later one may have superseded the plan's."""
+    """Return the pieces that have a replay's WAL.
+
+    They are listed again, because a later piece may have superseded the plan's. It has the same bytes at each position.
+    """
     run = unbroken_run(list_continuous(restic).streams().get(replay.stream, ()), replay.redo)
-    if not run:
-        raise BackupFailed("method", f"the WAL of this base is no longer in the repository; {_REMEDY}")
-    if replay.moment is not None:
-        enough = (
-            index for index, piece in enumerate(run) if piece.until > replay.moment and piece.end >= replay.consistent
-        )
-        return run[: next(enough, len(run)) + 1]
+    for count, piece in enumerate(run, 1):
+        has_moment = replay.moment is not None and piece.until > replay.moment and piece.end >= replay.consistent
+        if has_moment or 0 < replay.end <= piece.end:
+            return run[:count]
+    if replay.end or not run:
+        raise BackupFailed("method", f"the planned WAL is no longer in the repository; {_REMEDY}")
     return run
 
 
@@ -59,22 +61,29 @@ def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     for piece in pieces:
         _add_piece(restic, piece, directory, scratch / "piece")
     last = pieces[-1]
+    end = min(last.end, replay.end or last.end)
+    _keep_only(directory, stream, replay.redo, end)  # a segment grows during its upload
     cut = find_cut(
         directory, stream, redo=replay.redo, consistent=replay.consistent, moment=replay.moment, latest=last.until
     )
-    if not cut.is_at_moment and cut.unbroken_until < max(last.end, replay.consistent):
+    if not cut.is_at_moment and cut.unbroken_until < max(end, replay.consistent):
         place = stream.segment_name(cut.unbroken_until)
         raise BackupFailed("method", f"the WAL has a gap in the segment {place}; {_REMEDY}")
+    _keep_only(directory, stream, replay.redo, cut.position)
+    # The stream's very last record may have been read in the middle of a write.
+    position = cut.position if cut.position < end else cut.last_record
+    return FetchedWal(directory, stream, Recovery(directory=stream.directory, position=position))
+
+
+def _keep_only(directory: Path, stream: Stream, first: int, end: int) -> None:
+    """Delete the segments outside two positions, and fill the last one with zeros from `end` on."""
     for segment in directory.iterdir():
         start = stream.position_of(segment.name)
-        if stream.segment_start(replay.redo) <= start < cut.position:
-            os.truncate(segment, min(cut.position - start, segment.stat().st_size))
+        if stream.segment_start(first) <= start < end:
+            os.truncate(segment, min(end - start, segment.stat().st_size))
             os.truncate(segment, stream.segment_bytes)
         else:
             segment.unlink()
-    # The stream's very last record may have been read in the middle of a write.
-    position = cut.position if cut.is_at_moment else cut.last_record
-    return FetchedWal(directory, stream, Recovery(directory=stream.directory, position=position))
 
 
 def _add_piece(restic: Restic, piece: Piece, directory: Path, scratch: Path) -> None:
