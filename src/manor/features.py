@@ -20,6 +20,7 @@ class Feature(StrEnum):
     CONTINUOUS_BACKUPS = "continuous-backups"  # and the logins of a restored database
     DELETE_VOLUME = "delete-volume"  # with a token
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
+    EXACT_RESTORES = "exact-restores"  # it checks a restore against its order, and dates files by their ctime
     FENCES = "fences"  # it stops the containers of a volume that another node takes over
     HOST_MODE = "host-mode"  # of a published port
     INSPECTION = "inspection"  # it describes its copies of volumes, and can override a part of the boot hold

@@ -1,7 +1,5 @@
 """Which snapshot a restore uses, and when a backup is due."""
 
-
-
 from manor.backup.due import RETRY_AFTER_MS, is_due
 from manor.backup.model import RECOVERY_WITHIN_MS, BackupSnapshot, choose_snapshot
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus

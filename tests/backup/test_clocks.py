@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup import daemon, drill, history, paused_copy, take
+from manor.backup.choice.newest import find_newest
 from manor.backup.due import is_due
 from manor.backup.history import UnclearChoice, expired
 from manor.backup.model import STORED
@@ -190,6 +191,7 @@ def test_restic_keeps_the_order_in_which_backups_were_taken(node, tmp_path, monk
 
     snapshots = node.restic().snapshots(KEY)
     assert [snapshot.sequence for snapshot in snapshots] == [2, 1]
-    assert history.choose(snapshots, "old", node.pin(KEY), None, daemon.now_ms()).snapshot.id.startswith(last.id)
+    traced = history.trace(snapshots, "old", node.pin(KEY), daemon.now_ms())
+    assert find_newest(traced, "old", node.pin(KEY), None, daemon.now_ms()).snapshot.id.startswith(last.id)
     assert take.apply_retention(node, KEY)
     assert [snapshot.sequence for snapshot in node.restic().snapshots(KEY)] == [2]

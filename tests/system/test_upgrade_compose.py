@@ -158,7 +158,9 @@ def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
         assert written() == ["photo", "row", "logo"]
 
 
-@pytest.mark.parametrize("commit", [releases.FIFTH, releases.SIXTH, pytest.param(releases.LAST, marks=pytest.mark.smoke)])
+@pytest.mark.parametrize(
+    "commit", [releases.FIFTH, releases.SIXTH, pytest.param(releases.LAST, marks=pytest.mark.smoke)]
+)
 def test_a_compose_project_of_a_recent_release(tmp_path, commit):
     with deployed_by(commit, tmp_path) as wiki:
         upgrade_without_a_restart(wiki, tmp_path)

@@ -64,11 +64,12 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The files of a volume's next backup that were written up to a moment."""
+    """The changes up to a moment that a volume's next backup has."""
 
     snapshot: str
     moment: int
     snapshot_time: int = 0
+    witness: str = ""  # a snapshot of the volume as it was after that one had ended; without it, nothing is deleted
 
 
 class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,8 +126,14 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     login: str = ""  # the PostgreSQL user among them
     is_continuous: bool = False  # it is a base or an increment
     gap_since: int = 0  # of an increment that was overdue: when the one before was last seen to be current
-    replay: Replay | None = None  # this and the next are set by a restore's plan
+    replay: Replay | None = None  # this and the rest are set by a restore's plan
     later_files: LaterFiles | None = None
+    last_timeline: int = 0  # the highest that the volume's PostgreSQL is known to have had
+
+    @property
+    def reaches(self) -> int:
+        """The moment that a restore of it gives."""
+        return self.time if self.later_files is None else self.later_files.moment
 
     @property
     def needs_continuous_backups(self) -> bool:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from manor.backup import content_check, drill, dumps, login_trial, methods, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
+from manor.backup.continuous.later_files import last_change
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
 from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
 from manor.backup.node import Node
@@ -63,6 +64,8 @@ def perform(node: Node, request: Request) -> Response:
             return Response(status=read_backup_status(node.status_file))
         case "measure":
             return Response(space=restore.measure(node, request.snapshot, request.volume))
+        case "last-change" if request.snapshot is not None:
+            return Response(last_change=last_change(node.restic(), request.snapshot))
         case "remove" if request.snapshot is not None:
             _remove(node, request.snapshot)
         case "check-upload":

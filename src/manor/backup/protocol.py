@@ -31,6 +31,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
         "catch-up",
         "notes",
         "try-logins",
+        "last-change",
     ]
     repository: Repository | None = None  # of `init` and `check`
     volume: str = ""  # of `catch-up`: a project, or all
@@ -53,6 +54,7 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     continuous: Listing = msgspec.field(default_factory=Listing)  # likewise
     place: str = OFF_SITE  # likewise: where the repository is
     current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
+    last_change: int = 0  # after `last-change`: the time of the newest change that the snapshot has
     notes: StagedNotes = StagedNotes()
     refused: RefusedLogins = RefusedLogins()  # after `try-logins`
     doubt: str = ""  # after `back-up`, `check-upload` and `check-used`

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from manor.backup import damage, deferred, dumps, isolated, logins, stored
 from manor.backup.content_check import check_staged
-from manor.backup.continuous.later_files import add_later_files
+from manor.backup.continuous.later_files import bring_to_moment
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
@@ -42,9 +42,9 @@ def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     _move_copies(scratch / "copies", data)
     if wal is not None:
         install_wal(wal, data)
-    if snapshot.later_files is not None:
-        add_later_files(restic, snapshot.later_files, data, scratch / "later")
     snapshot.apply_owner(data)
+    if snapshot.later_files is not None:
+        bring_to_moment(restic, snapshot, data, scratch / "later")
     found = dump if dump.exists() else None
     recovery = None if wal is None else wal.recovery
     return Restored(data, found, snapshot.method, snapshot.service, snapshot.time, snapshot.has_tables, recovery)

@@ -7,12 +7,15 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from manor.backup import history, sets
-from manor.backup.continuous import moments
-from manor.backup.continuous import plan as continuous_plan
+import msgspec
+
+from manor.backup import sets
+from manor.backup.choice.candidates import VolumeBackups, continuous_candidates
+from manor.backup.choice.chooser import choose, latest_point
+from manor.backup.choice.shortfalls import describe_shortfalls
+from manor.backup.choice.uncovered import UnsavedContent, describe_nearest_moments
 from manor.backup.continuous.model import Listing
-from manor.backup.continuous.unsaved_content import UnsavedContent, describe_nearest_moments, refuse_unsaved_content
-from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time, short_id
+from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_moment, format_time, short_id
 from manor.backup.model import END_OF_TIME_MS, OFF_SITE, STORED, BackupSnapshot, PublishedPoint, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
 from manor.client.tables import span_ms
@@ -51,6 +54,7 @@ class RestoreRequest:
 class ClusterFacts:
     id: str
     now: int
+    asked_at: int | None = None  # when the nodes were told to upload what they had, if that was before `now`
     snapshots: Sequence[BackupSnapshot]  # off-site and stored
     pins: Mapping[str, VolumePin]
     inventory: Inventory
@@ -74,17 +78,40 @@ class ClusterFacts:
 
     def published_point(self, key: str, snapshot: BackupSnapshot) -> PublishedPoint | None:
         """Return that restore point with its cluster."""
-        points = [
-            published
-            for published in self.restore_points
-            if published.volume in (key, snapshot.volume) and published.cluster in (self.id, snapshot.cluster)
-        ]
-        pin = self.pins.get(key)
+        points = self._points_of(key, snapshot.volume)
+        return latest_point(published for published in points if published.cluster in (self.id, snapshot.cluster))
+
+    def _points_of(self, *keys: str) -> list[PublishedPoint]:
+        """Return the published restore points of these volumes, and the one in the first volume's pin."""
+        points = [published for published in self.restore_points if published.volume in keys]
+        pin = self.pins.get(keys[0])
         if pin is not None and pin.restore_point is not None:
-            points.append(PublishedPoint(volume=key, cluster=self.id, point=pin.restore_point))
-        return max(
-            points, key=lambda published: (published.point.generation, published.point.is_replaced), default=None
+            points.append(PublishedPoint(volume=keys[0], cluster=self.id, point=pin.restore_point))
+        return points
+
+    def backups_of(self, key: str, snapshots: Sequence[BackupSnapshot]) -> VolumeBackups:
+        """Return what the choice among these backups needs to know of one volume."""
+        volume = self.inventory.volumes.get(key)
+        return VolumeBackups(
+            snapshots=[snapshot for snapshot in snapshots if snapshot.volume == key],
+            continuous=self.continuous.of_volume(key),
+            points=self._points_of(key),
+            cluster=self.id,
+            pin=self.pins.get(key),
+            is_live=volume is not None and not volume.lost,
+            is_current=key in self.current,
+            now=self.now,
+            asked_at=self.asked_at or self.now,
         )
+
+    def with_times(self, times: Mapping[str, int]) -> ClusterFacts:
+        """Return the facts with other times for the backups that have these ids."""
+
+        def dated(snapshots: Sequence[BackupSnapshot]) -> list[BackupSnapshot]:
+            return [msgspec.structs.replace(one, time=times.get(one.id, one.time)) for one in snapshots]
+
+        continuous = msgspec.structs.replace(self.continuous, increments=dated(self.continuous.increments))
+        return replace(self, snapshots=dated(self.snapshots), continuous=continuous)
 
     def hosts_of(self, project: str) -> list[str]:
         """Return the node of each local volume of a project that is not lost."""
@@ -146,13 +173,11 @@ def _plan(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         )
     chosen: dict[str, BackupSnapshot | None] = {}
     for source in _in_scope(sorted(sources), request, facts, plan):
-        own = [snapshot for snapshot in snapshots if snapshot.volume == source]
-        snapshot = _choose(source, own, request, facts, plan)
-        if snapshot is not None and request.snapshot is None:
-            plan.warnings += _compare_with_files(
-                snapshot, history.trace(own, facts.id, facts.pins.get(source), facts.now)
-            )
-        if snapshot is not None or _starts_empty(source, bool(own), request, facts, plan):
+        backups = facts.backups_of(source, snapshots)
+        snapshot = (
+            backups.snapshots[0] if request.snapshot is not None else _choose(source, backups, request, facts, plan)
+        )
+        if snapshot is not None or _starts_empty(source, bool(backups.snapshots), request, facts, plan):
             chosen[request.target_of(source)] = snapshot
     if not chosen:
         excluded = sorted({snapshot.volume for snapshot in snapshots}.intersection(facts.excluded) - {request.name})
@@ -165,11 +190,14 @@ def _plan(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
         time = "" if request.at is None or request.at > facts.now else f" {format_time(request.at)} or an earlier time"
         raise NoBackup(f"no backup of `{request.name}` matches{time}")
     if request.at is not None:
-        chosen |= _complete(chosen, snapshots, request.at, facts)
+        chosen |= _complete_sets(chosen, snapshots, request.at, facts)
     for key, node in sorted(_place(chosen, request, facts).items()):
         snapshot = chosen[key]
         if snapshot is not None:
             require_same_layout(snapshot, key.partition("/")[0], facts.mounts)
+            snapshot = msgspec.structs.replace(
+                snapshot, last_timeline=facts.continuous.last_timeline(key, snapshot.volume)
+            )
         plan.steps.append(RestoreStep(volume=key, node=node, snapshot=snapshot, replaces=facts.condition(key)))
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
@@ -196,40 +224,30 @@ def _with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Cl
             return True
         return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
 
-    arrivals = {key: pin.arrivals for key, pin in facts.pins.items()}
-    found = moments.candidates(facts.continuous, request.at)
-    found += moments.before_departures(facts.continuous, request.at, arrivals)
-    usable = filter(is_usable, found)
+    usable = filter(is_usable, continuous_candidates(facts.continuous, request.at, facts.pins))
     return replace(facts, snapshots=[*facts.snapshots, *usable])
 
 
-def _complete(
+def _complete_sets(
     chosen: Mapping[str, BackupSnapshot | None], snapshots: Sequence[BackupSnapshot], at: int, facts: ClusterFacts
 ) -> dict[str, BackupSnapshot]:
-    """Give the volumes of files what the databases' rows name at the requested time, from their later backups."""
+    """Give the volumes of files the backups that were taken with the databases', if the time fell between them."""
     found = {key: snapshot for key, snapshot in chosen.items() if snapshot is not None}
-    later = {key: _later_backups(snapshot, snapshots, at, facts) for key, snapshot in found.items()}
-    completed = {key: continuous_plan.with_later_files(snapshot, later[key], at) for key, snapshot in found.items()}
-    return sets.complete_sets(completed, {key: later[key] for key in found if completed[key].later_files is None})
-
-
-def _later_backups(
-    chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot], at: int, facts: ClusterFacts
-) -> list[BackupSnapshot]:
-    own = [other for other in snapshots if (other.volume, other.cluster) == (chosen.volume, chosen.cluster)]
-    traced = history.trace(own, facts.id, facts.pins.get(chosen.volume), facts.now)
-    later = [other for other in traced if other.time > at and other.volume_id == chosen.volume_id]
-    usable = (other for other in later if not other.stale and not other.spare)
-    return sorted(usable, key=lambda other: (other.time, other.sequence))
+    later = {
+        key: facts.backups_of(snapshot.volume, snapshots).later_than(snapshot, at)
+        for key, snapshot in found.items()
+        if snapshot.later_files is None
+    }
+    return sets.complete_sets(found, later)
 
 
 def _compare_volumes(
     chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts
 ) -> list[str]:
     """Return a warning for each way in which the chosen backups do not belong to one moment."""
-    wanted = None if request.at is None else min(request.at, facts.now)
+    wanted = None if request.at is None else min(request.at, facts.asked_at or facts.now)
     unchanged = [snapshot.id for snapshot in chosen if _is_unchanged_since(snapshot, facts)]
-    warnings = list(continuous_plan.describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
+    warnings = list(describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
     if any(snapshot.set_id for snapshot in chosen):
         mix = sets.describe_mix(chosen)
     else:
@@ -288,10 +306,28 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
     for step in plan.steps:
         snapshot = step.snapshot
         if snapshot is not None and (snapshot.volume, snapshot.cluster) == (step.volume, facts.id):
-            releases[step.volume] = continuous_plan.release_of(snapshot, facts.periods, facts.pins.get(step.volume))
+            releases[step.volume] = release_of(snapshot, facts.periods, facts.pins.get(step.volume))
         else:
             releases[step.volume] = ""
     return releases
+
+
+def release_of(snapshot: BackupSnapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
+    """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
+    running = [
+        (version, period)
+        for version, own in periods.items()
+        for period in own
+        if period.since <= snapshot.time and (period.until is None or snapshot.time < period.until)
+    ]
+    if snapshot.replay is None or len(running) != 1:
+        return snapshot.release if snapshot.replay is None else ""
+    [(version, period)] = running
+    if period.since > snapshot.replay.base_time:
+        return version
+    # A base that was taken during a migration names no release. Nor does one of loaded data.
+    is_original = pin is not None and (pin.fill is None or pin.fill.generation > snapshot.generation)
+    return snapshot.release or (version if is_original and not snapshot.restored else "")
 
 
 def _split_run(chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot]) -> str | None:
@@ -362,10 +398,8 @@ def _in_scope(sources: list[str], request: RestoreRequest, facts: ClusterFacts, 
 
 
 def _choose(
-    source: str, snapshots: list[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
+    source: str, backups: VolumeBackups, request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
 ) -> BackupSnapshot | None:
-    if request.snapshot is not None:
-        return snapshots[0]
     key = request.target_of(source)
     if key in facts.move_sources and request.at is None:
         node = facts.move_sources[key]
@@ -374,39 +408,12 @@ def _choose(
             f"use `manor volumes promote {key} {node}`, or restore a backup all the same with `--at now`"
         )
     if source in facts.excluded and source != request.name:
-        snapshots = [snapshot for snapshot in snapshots if snapshot.method == STORED]
-    choice = history.choose(snapshots, facts.id, facts.pins.get(source), request.at, facts.now)
+        backups = replace(backups, snapshots=[snapshot for snapshot in backups.snapshots if snapshot.method == STORED])
+    choice = choose(backups, request.at)
     plan.warnings += choice.warnings
-    if choice.snapshot is None:
-        return None
-    if request.at is not None and not is_future(request.at, facts.now):
-        volume = facts.inventory.volumes.get(source)
-        is_live = choice.snapshot.cluster == facts.id and volume is not None and not volume.lost
-        pin = facts.pins.get(source) if is_live else None
-        refuse_unsaved_content(choice.snapshot, snapshots, facts.continuous, request.at, pin)
-    published = facts.published_point(source, choice.snapshot)
-    if published is None or (request.at is not None and request.at < published.point.generation):
-        return choice.snapshot
-    if request.at is None and published.point.is_replaced:
-        continuous_plan.refuse_replaced(choice.snapshot, facts.id, facts.pins.get(source))
-    at_point = moments.candidates(facts.continuous.of_volume(source), published.point.backup_ts)
-    replays = [snapshot for snapshot in at_point if snapshot.replay is not None]
-    traced = history.trace([*snapshots, *replays], facts.id, facts.pins.get(source), facts.now)
-    traced += _files_at(published.point.backup_ts, traced, choice.snapshot, facts)
-    choice = history.avoid_rejected(choice.snapshot, traced, published.point, published.cluster)
-    plan.warnings += choice.warnings
+    if choice.snapshot is not None:
+        plan.warnings += _compare_with_files(choice.snapshot, backups.offer(None))
     return choice.snapshot
-
-
-def _files_at(
-    moment: int, traced: Sequence[BackupSnapshot], newest: BackupSnapshot, facts: ClusterFacts
-) -> list[BackupSnapshot]:
-    """Return the files as a restore to that moment has got them, if that was between two backups."""
-    own = [snapshot for snapshot in traced if snapshot.cluster == newest.cluster]
-    before = history.choose(own, facts.id, facts.pins.get(newest.volume), moment, facts.now).snapshot
-    if before is None:
-        return []
-    return [continuous_plan.with_later_files(before, _later_backups(before, own, moment, facts), moment)]
 
 
 def _compare_with_files(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> list[str]:
@@ -507,7 +514,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     place = f"stored on {snapshot.node}" if snapshot.method == STORED else facts.place
     if snapshot.cluster != facts.id:
         place += f", cluster {snapshot.cluster[:8]}"
-    moment = continuous_plan.moment_of(snapshot)
+    moment = snapshot.reaches
     is_continuous = snapshot.is_continuous or snapshot.later_files is not None
     age = "" if snapshot.is_misdated(facts.now) else f", over {span_ms(max(0, facts.now - moment))} ago,"
     is_own = snapshot.volume == step.volume and snapshot.cluster == facts.id
@@ -517,11 +524,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_continuous:
         reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
         if snapshot.later_files is not None:
-            reach = (
-                f", except the files that were written after {format_time(snapshot.time)}"
-                f"\n            and deleted or changed before {format_time(snapshot.later_files.snapshot_time)}"
-            )
-        source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_time(moment)}{reach}"
+            age_of_files = f"a file that has changed again since may be as old as {format_time(snapshot.time)}"
+            reach = f"\n  except:   {age_of_files}"
+        source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
     else:

@@ -12,7 +12,6 @@ import os
 import stat
 import subprocess
 from dataclasses import dataclass
-from datetime import datetime
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Final
@@ -22,12 +21,12 @@ import msgspec
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import BackupFailed, BackupSnapshot
 from manor.backup.restic import Restic, literal_pattern
+from manor.backup.snapshot_trees import SnapshotTrees, TreeEntry, permissions
 from manor.kernel.holes import BLOCK_BYTES, write_sparse
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 
 LARGE_BYTES: Final = 64 << 20
 _NOISE_BYTES: Final = 1 << 20  # the two sizes of a volume without holes differ a little
-_GO_MODE_BITS: Final = {1 << 23: stat.S_ISUID, 1 << 22: stat.S_ISGID, 1 << 20: stat.S_ISVTX}
 _ACL: Final = "system.posix_acl_access"
 _CAPABILITIES: Final = "security.capability"
 
@@ -38,34 +37,6 @@ class _Listed(msgspec.Struct):
     type: str = ""
     path: str = ""
     size: int = 0
-
-
-class _Attribute(msgspec.Struct):
-    name: str
-    value: bytes | None = None
-
-
-class _Entry(msgspec.Struct):
-    """A file or directory in one of restic's trees."""
-
-    name: str
-    mtime: datetime
-    mode: int = 0
-    uid: int = 0
-    gid: int = 0
-    device_id: int = 0
-    inode: int = 0
-    links: int = 0
-    subtree: str | None = None
-    extended_attributes: list[_Attribute] | None = None
-
-
-class _Tree(msgspec.Struct):
-    nodes: list[_Entry]
-
-
-class _Root(msgspec.Struct):
-    tree: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,13 +104,12 @@ class _Streamer:
         self._restic = restic
         self._snapshot = snapshot
         self._target = target
-        self._root = msgspec.json.decode(self._cat("snapshot", snapshot.id), type=_Root).tree
-        self._trees: dict[str, dict[str, _Entry]] = {}
+        self._trees = SnapshotTrees(restic, snapshot.id)
         self._first_links: dict[tuple[int, int], Path] = {}
 
     def restore(self, file: _Listed) -> None:
         path = PurePosixPath(file.path).relative_to("/")
-        entry = self._entry_at(path)
+        entry = self._trees.entry(path)
         with contextlib.ExitStack() as opened:
             parent = open_beneath_no_symlinks(self._target, str(path.parent), os.O_RDONLY | os.O_DIRECTORY)
             opened.callback(os.close, parent)
@@ -160,20 +130,8 @@ class _Streamer:
         if output.tell() != file.size:
             raise BackupFailed("other", f"restic gave {output.tell()} of the {file.size} bytes of {file.path!r}")
 
-    def _entry_at(self, path: PurePosixPath) -> _Entry:
-        tree = self._root if len(path.parts) == 1 else self._entry_at(path.parent).subtree or ""
-        if tree not in self._trees:
-            entries = msgspec.json.decode(self._cat("blob", tree), type=_Tree).nodes
-            self._trees[tree] = {entry.name: entry for entry in entries}
-        if path.name not in self._trees[tree]:
-            raise BackupFailed("other", f"restic lists {str(path)!r}, but the snapshot's tree lacks it")
-        return self._trees[tree][path.name]
 
-    def _cat(self, kind: str, id: str) -> bytes:
-        return self._restic.run(["cat", "--quiet", "--no-lock", "--", kind, id], within_s=TRANSFER_WITHIN_S)
-
-
-def _apply_metadata(descriptor: int, entry: _Entry) -> None:
+def _apply_metadata(descriptor: int, entry: TreeEntry) -> None:
     os.fchown(descriptor, entry.uid, entry.gid)
     with contextlib.suppress(OSError):  # there is one only if the directory has a default
         os.removexattr(descriptor, _ACL)
@@ -183,8 +141,7 @@ def _apply_metadata(descriptor: int, entry: _Entry) -> None:
         except OSError as error:
             if error.errno != errno.ENOTSUP:  # restic does without them too
                 raise
-    special = sum(bit for go_bit, bit in _GO_MODE_BITS.items() if entry.mode & go_bit)
-    os.fchmod(descriptor, entry.mode & 0o777 | special)
+    os.fchmod(descriptor, permissions(entry.mode))
     os.utime(descriptor, (entry.mtime.timestamp(), entry.mtime.timestamp()))
 
 

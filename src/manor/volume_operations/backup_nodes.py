@@ -45,6 +45,7 @@ _LATER_OPERATIONS: Final = {
     "catch-up": Feature.CONTINUOUS_BACKUPS,
     "notes": Feature.CONTINUOUS_BACKUPS,
     "try-logins": Feature.CONTINUOUS_BACKUPS,
+    "last-change": Feature.EXACT_RESTORES,
 }
 _AWAITED: Final = {
     "init": "the repository",
@@ -60,9 +61,10 @@ _AWAITED: Final = {
 
 def call(remote: Remote, request: Request) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
-    send = dataclasses.replace(_BACKUP, needs=_LATER_OPERATIONS.get(request.operation, _BACKUP.needs))
-    if request.snapshot is not None and request.snapshot.needs_continuous_backups:
-        send = dataclasses.replace(send, needs=Feature.CONTINUOUS_BACKUPS)
+    needs = _LATER_OPERATIONS.get(request.operation, _BACKUP.needs)
+    if request.snapshot is not None and request.snapshot.needs_continuous_backups and needs != Feature.EXACT_RESTORES:
+        needs = Feature.CONTINUOUS_BACKUPS
+    send = dataclasses.replace(_BACKUP, needs=needs)
     awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume or "all volumes")
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = send(remote, request)

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup import daemon, paused_copy, restore
+from manor.backup.choice.candidates import with_later_files
 from manor.backup.continuous import increments, maintenance, moments, second_copy, service
 from manor.backup.continuous.last_writes import store_last_writes
 from manor.backup.continuous.model import Base, Stream
-from manor.backup.continuous.plan import with_later_files
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.continuous.spool import Diverged, Spool
 from manor.backup.node import now_ms
@@ -54,7 +54,7 @@ def test_a_volume_returns_to_a_moment_between_two_increments(node, tmp_path, mon
     time.sleep(0.05)
     moment = now_ms()
     time.sleep(0.05)
-    (volume / "link/too late").write_text("new")
+    (volume / "too late").write_text("new")
     (volume / "deleted later").unlink()
     increments.back_up_changes(node, KEY, is_streamable=True)
 
@@ -91,6 +91,7 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
     [first] = list_continuous(node.restic()).increments
     restore.stage(node, first, KEY, "transfer")
     (volume / "during the restore").touch()
+    time.sleep(0.05)
     moment = now_ms()
     generation = moment + 2
     time.sleep(0.01)

@@ -1,6 +1,7 @@
 """Which moment a restore reaches, what it says about that, and what expires."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 from manor.backup.continuous import moments, retention
 from manor.backup.continuous.model import BASE, Base, Listing, Piece, Stream
 from manor.backup.history import UnclearChoice
+from manor.backup.protocol import Response
 from manor.backup.restore_plan import RestoreRequest, chosen_backups, describe_step, restored_releases
 from manor.cli.data.backup_restore import parse_time
 from manor.cli.data.backup_spans import describe_spans
@@ -15,6 +17,7 @@ from manor.config.errors import ManorError
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
 from manor.volume_operations.release_times import moment_before
+from manor.volume_operations.restore import _plan_without_later_changes
 from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
 from manor.volumes.transitions import Event, begin_generation, create
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
@@ -67,6 +70,26 @@ def reached(cluster, **options):
     return snapshot.time / HOUR, snapshot.replay is not None, result.warnings
 
 
+def advised_by(refusal):
+    return [parse_time(text) for text in re.findall(r"`--at (\S+)`", str(refusal.value))]
+
+
+def test_a_moment_after_the_last_upload_is_refused_unless_the_volume_is_lost():
+    live = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20))
+    with pytest.raises(UnclearChoice, match=r"ends at 1970-01-01T20:00:00.000Z; the nearest that you can restore"):
+        plan(live, at=20 * HOUR + 1)
+    hour, _, [warning] = reached(live, at=parse_time("now"))
+    assert hour == 20 and "the writes after 1970-01-01T20:00:00Z are missing" in warning
+    lost = facts([], {DATA: pin("dead")}, continuous=streamed("s", 5, 20, pin("dead")))
+    assert reached(lost, scope="lost", at=21 * HOUR)[0] == 20
+
+
+def test_a_slow_upload_before_the_plan_is_no_wrong_clock():
+    listing = Listing(increments=[increment(6), increment(13)])
+    cluster = facts([], {MEDIA: pin()}, continuous=listing, current=[MEDIA], asked_at=12 * HOUR, now=13 * HOUR)
+    assert plan(cluster, at=parse_time("now")).warnings == []
+
+
 def test_only_a_time_or_a_loss_uses_the_continuous_backup():
     listing = streamed("s", 5, 20)
     live = facts([taken(2), taken(8)], {DATA: pin()}, continuous=listing)
@@ -108,14 +131,16 @@ def test_a_replay_of_all_that_was_saved_is_extended_from_its_own_base():
     assert moments.with_all_wal(planned, streamed("s", 5, 10)) == planned
 
 
-def test_a_moment_uses_the_last_base_before_it_and_a_gap_is_named():
+def test_a_moment_uses_the_last_base_before_it_and_one_in_a_gap_is_refused():
     listing = joined(streamed("s", 5, 20, bases=[5, 15]), streamed("t", 22, 30))
     del listing.pieces[5]  # of hour 10
     cluster = facts([], {DATA: pin()}, continuous=listing)
     assert [plan(cluster, at=hour * HOUR).steps[0].snapshot.id for hour in (7, 16, 23)] == ["s-5.", "s-15.", "t-22."]
-    for wanted, hour in ((12, 10), (21, 20)):
-        found, _, [warning] = reached(cluster, at=wanted * HOUR)
-        assert found == hour and f"does not cover 1970-01-01T{wanted}:00:00Z" in warning
+    for wanted, first, last in ((12, 10, 15), (21, 20, 22)):
+        with pytest.raises(UnclearChoice, match=f"a gap from 1970-01-01T{first}:00:00.000Z to .*T{last}:00") as refusal:
+            plan(cluster, at=wanted * HOUR)
+        assert [int(reached(cluster, at=at)[0]) for at in advised_by(refusal)] == [first, last]
+    assert reached(cluster, at=parse_time("1970-01-01T10:00:00Z")) == (10, True, [])
     periods = {"v1": [Period(since=6 * HOUR)], "v2": [Period(since=7 * HOUR)]}
     assert list(describe_spans(moments.spans(listing), "own", {}, lambda _: periods))[2:] == [
         "  shop/data  1970-01-01T05:00:00Z to 1970-01-01T10:00:00Z, any moment",
@@ -151,8 +176,8 @@ def test_that_stream_counts_until_its_volume_left():
     hour, _, _ = reached(facts([], {DATA: new}, continuous=before), scope="lost")
     assert hour == pytest.approx(10, abs=0.001)
     listing = joined(before, streamed("t", 13, 20, new))
-    hour, _, warnings = reached(facts([], {DATA: new}, continuous=listing), scope="lost", at=12 * HOUR)
-    assert hour == pytest.approx(10, abs=0.001) and "does not cover" in warnings[-1]
+    with pytest.raises(UnclearChoice, match="a gap from 1970-01-01T09:59:59Z to 1970-01-01T13:00:00"):
+        plan(facts([], {DATA: new}, continuous=listing), scope="lost", at=12 * HOUR)
     assert [(span.since / HOUR, span.until / HOUR) for span in moments.spans(listing)] == [(2, 4), (5, 10), (13, 20)]
 
 
@@ -203,11 +228,8 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
         [],
     )
     rows, uploads = (" ".join(describe_step(step, cluster, None).split()) for step in result.steps)
-    assert "reaches: 1970-01-01T12:00:00Z replaces" in rows
-    assert (
-        "reaches: 1970-01-01T12:00:00Z, except the files that were written after 1970-01-01T06:00:00Z"
-        " and deleted or changed before 1970-01-01T13:00:00Z"
-    ) in uploads
+    assert "reaches: 1970-01-01T12:00:00.000Z replaces" in rows
+    assert "12:00:00.000Z except: a file that has changed again since may be as old as 1970-01-01T06:00:00Z" in uploads
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
@@ -217,6 +239,30 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     [warning] = plan(cluster, at=13 * HOUR + 999).warnings
     assert "--at" not in warning, "it would advise the same moment"
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
+
+
+@pytest.mark.parametrize(
+    ("hours", "current", "witness"), [((6, 13), [], ""), ((6, 13), [MEDIA], "a13"), ((6, 13, 14), [], "a14")]
+)
+def test_deletions_need_a_witness_from_after_the_next_increment(hours, current, witness):
+    cluster = facts([], {MEDIA: pin()}, continuous=Listing(increments=list(map(increment, hours))), current=current)
+    assert plan(cluster, at=12 * HOUR).steps[0].snapshot.later_files.witness == witness
+
+
+def test_an_increment_that_was_still_being_taken_at_the_moment_only_completes_the_one_before():
+    cluster = facts([], {MEDIA: pin()}, continuous=Listing(increments=[increment(6), increment(12), increment(13)]))
+    last_changes = {"a6": 5 * HOUR, "a12": 12 * HOUR + 900}
+    nodes = SimpleNamespace(call=lambda _, request: Response(last_change=last_changes[request.snapshot.id]))
+    for at, expected in ((12 * HOUR + 900, ("a12", "a13")), (12 * HOUR + 899, ("a6", "a12"))):
+        [step] = _plan_without_later_changes(nodes, RestoreRequest(name="shop", at=at), cluster)[0].steps
+        assert (step.snapshot.id, step.snapshot.later_files.snapshot) == expected
+
+
+def test_a_restore_knows_the_highest_timeline_in_the_repository():
+    listing = joined(streamed("s", 5, 20), streamed("t", 22, 30))
+    listing.pieces[-1] = replace(listing.pieces[-1], stream=replace(listing.pieces[-1].stream, timeline=4))
+    cluster = facts([taken(2)], {DATA: pin()}, continuous=listing)
+    assert [plan(cluster, at=at).steps[0].snapshot.last_timeline for at in (None, 12 * HOUR)] == [4, 4]
 
 
 @pytest.mark.parametrize(("event", "later"), [(Event.MOVED, "b13"), (Event.FILLED, None), (Event.ADOPTED, None)])
@@ -242,11 +288,11 @@ def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(ev
     cluster = facts([], {key: new}, continuous=listing)
     with pytest.raises(UnclearChoice, match=f"{key} {event} at 1970-01-01T10:00:00Z") as refusal:
         plan(cluster, at=12 * HOUR)
-    advised = [parse_time(text) for text in re.findall(r"`--at (\S+)`", str(refusal.value))]
-    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised] == [HOUR, origin]
+    assert [plan(cluster, at=at).steps[0].snapshot.origin for at in advised_by(refusal)] == [HOUR, origin]
 
     unsaved = facts([], {key: new}, continuous=streamed("old", 5, 6, old) if is_wal else Listing(increments=[before]))
-    with pytest.raises(UnclearChoice, match=f"{key} {event} .* no backup since; .* `--at 1970-01-01T09:59:59Z`$"):
+    nearest = "06:00:00.000" if is_wal else "09:59:59"
+    with pytest.raises(UnclearChoice, match=f"{key} {event} .* no backup since; .* `--at 1970-01-01T{nearest}Z`$"):
         plan(unsaved, at=12 * HOUR)
     assert plan(unsaved, at=parse_time("now")).steps[0].snapshot.origin == HOUR
 

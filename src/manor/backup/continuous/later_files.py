@@ -1,84 +1,112 @@
-"""Add to a downloaded backup the files that were written between it and a moment. The volume's next backup has them.
+"""Bring a downloaded backup of files up to a moment, from the volume's next backup; see `file_changes.py`.
 
-That one alone would not do: it lacks what was deleted after the moment, which may be the very mistake to undo.
+That one alone would not do: it has what happened after the moment, which may be the very mistake to undo.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from datetime import datetime
 from pathlib import Path, PurePosixPath
-from typing import IO, Final
-
-import msgspec
+from typing import Final
 
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.model import LaterFiles
+from manor.backup.continuous.file_changes import TOP, Change, Comparison, ListedFile, SnapshotFiles
+from manor.backup.history import format_moment
+from manor.backup.model import BackupFailed, BackupSnapshot, LaterFiles
+from manor.backup.node import now_ms
 from manor.backup.restic import Restic, literal_pattern
+from manor.backup.snapshot_trees import permissions
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.own_ids import closing_fd
 
-_TOP: Final = "/files"
-_PATTERNS_AT_ONCE: Final = 500
+_PATTERNS_AT_ONCE: Final = 400  # of up to 4 KiB each, in a command line of 2 MiB
+_PATTERN_RUNS_MAX: Final = 5
 
 
-class _Listed(msgspec.Struct):
-    """A line of `restic ls --json`."""
-
-    type: str = ""
-    path: str = ""
-    size: int = 0
-    mtime: datetime | None = None
+def last_change(restic: Restic, snapshot: BackupSnapshot) -> int:
+    """Return when the newest change in a snapshot was made. Its own time is when restic began. Raises BackupFailed."""
+    latest = now_ms() if snapshot.later_files is None else snapshot.later_files.snapshot_time
+    return SnapshotFiles(restic, snapshot.id).last_change(latest)
 
 
-def add_later_files(restic: Restic, later: LaterFiles, data: Path, scratch: Path) -> None:
-    """Raises BackupFailed, OSError."""
-    wanted: list[str] = []
+def bring_to_moment(restic: Restic, snapshot: BackupSnapshot, data: Path, scratch: Path) -> None:
+    """Apply the `later_files` of a snapshot that was downloaded to `data`. Raises BackupFailed, OSError."""
+    later = snapshot.later_files
+    assert later is not None
+    earlier = SnapshotFiles(restic, snapshot.id)
+    if (changed_at := earlier.last_change(later.snapshot_time)) > later.moment:
+        cause = f"the backup {snapshot.id[:8]} was still being taken at that moment, and has later changes"
+        raise BackupFailed("method", f"{cause}; use `--at {format_moment(changed_at)}`, or an earlier time")
+    apply_later_files(restic, earlier, later, data, scratch)
 
-    def read(lines: IO[bytes]) -> None:
-        listed = (msgspec.json.decode(line, type=_Listed) for line in lines if line.endswith(b"\n"))
-        wanted.extend(file.path for file in listed if _is_wanted(file, later.moment, data))
 
-    restic.run(["ls", "--json", "--no-lock", "--", later.snapshot], within_s=TRANSFER_WITHIN_S, read=read)
-    for first in range(0, len(wanted), _PATTERNS_AT_ONCE):
-        includes = [f"--include={literal_pattern(path)}" for path in wanted[first : first + _PATTERNS_AT_ONCE]]
+def apply_later_files(restic: Restic, earlier: SnapshotFiles, later: LaterFiles, data: Path, scratch: Path) -> None:
+    following = SnapshotFiles(restic, later.snapshot)
+    witnesses = {"": None, later.snapshot: following}
+    witness = witnesses.get(later.witness, SnapshotFiles(restic, later.witness))
+    changes = Comparison(earlier=earlier, later=following, witness=witness, moment=later.moment).changes()
+    for change in changes:  # first, to free their space
+        _make_way(change, data)
+    files = {change.path: change.file for change in changes if change.file and change.file.type != "dir"}
+    for includes in _includes(list(files), sum(1 for _ in following.top.walk())):
         words = ["restore", "--no-lock", f"--target={scratch}", *includes, "--", later.snapshot]
         restic.run(words, within_s=TRANSFER_WITHIN_S)
-        with _directory(data, ".") as top:
-            _merge(scratch / _TOP.lstrip("/"), top)
-        remove_tree(scratch)
+    for path, file in files.items():
+        _move_in(path, file, scratch, data)
+    for change in changes:
+        if change.file is not None and change.file.type == "dir":
+            _set_attributes(change.path, change.file, scratch, data)
 
 
-def _is_wanted(file: _Listed, moment: int, data: Path) -> bool:
-    if file.type not in ("file", "symlink") or file.mtime is None or file.mtime.timestamp() * 1000 >= moment + 1:
-        return False
-    try:
-        path = PurePosixPath(file.path).relative_to(_TOP)
-        with _directory(data, str(path.parent)) as parent:
-            present = os.lstat(path.name, dir_fd=parent)
-    except OSError:
-        return True
-    is_resized = file.type == "file" and present.st_size != file.size
-    return is_resized or abs(present.st_mtime - file.mtime.timestamp()) > 0.001
+def _includes(paths: Sequence[PurePosixPath], total: int) -> Iterator[list[str]]:
+    """Yield the options of each download. restic tries every pattern on every name, so many cost more than none."""
+    if len(paths) > max(_PATTERN_RUNS_MAX * _PATTERNS_AT_ONCE, total // 10):
+        yield []
+        return
+    for first in range(0, len(paths), _PATTERNS_AT_ONCE):
+        yield [f"--include={literal_pattern(f'/{path}')}" for path in paths[first : first + _PATTERNS_AT_ONCE]]
 
 
-def _merge(source: Path, target: int) -> None:
-    """Move a tree into a directory. Neither side's symlinks are followed."""
-    for entry in list(os.scandir(source)):
-        try:
-            is_directory = stat.S_ISDIR(os.lstat(entry.name, dir_fd=target).st_mode)
-        except FileNotFoundError:
-            is_directory = False
-        if is_directory and entry.is_dir(follow_symlinks=False):
-            with _directory(target, entry.name) as below:
-                _merge(Path(entry.path), below)
-        else:
-            remove_tree(entry.name, dir_fd=target)
-            os.rename(entry.path, entry.name, dst_dir_fd=target)
+def _make_way(change: Change, data: Path) -> None:
+    """Delete what a change replaces, and create a new directory."""
+    if change.path == TOP:
+        return
+    name = change.path.name
+    is_directory = change.file is not None and change.file.type == "dir"
+    with _directory(data, change.path.parent.relative_to(TOP)) as parent:
+        with contextlib.suppress(FileNotFoundError):
+            if is_directory and stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode):
+                return
+        remove_tree(name, dir_fd=parent)
+        if is_directory:
+            os.mkdir(name, dir_fd=parent)
 
 
-def _directory(top: Path | int, path: str) -> AbstractContextManager[int]:
-    return closing_fd(open_beneath_no_symlinks(top, path, os.O_DIRECTORY))
+def _move_in(path: PurePosixPath, file: ListedFile, scratch: Path, data: Path) -> None:
+    with (
+        contextlib.suppress(FileNotFoundError),
+        _directory(scratch, path.parent) as source,
+        _directory(data, path.parent.relative_to(TOP)) as target,
+    ):
+        if file.type != "file" or os.lstat(path.name, dir_fd=source).st_size == file.size:
+            return os.rename(path.name, path.name, src_dir_fd=source, dst_dir_fd=target)
+    raise BackupFailed("other", f"restic has not restored {str(path.relative_to(TOP))!a}; repeat the command")
+
+
+def _set_attributes(path: PurePosixPath, directory: ListedFile, scratch: Path, data: Path) -> None:
+    with _directory(data, path.relative_to(TOP)) as target:
+        os.fchown(target, directory.uid, directory.gid)
+        # Only a directory with downloaded files has them, and not every file system does.
+        with contextlib.suppress(OSError), _directory(scratch, path) as source:
+            for name in os.listxattr(source):
+                os.setxattr(target, name, os.getxattr(source, name))
+        os.fchmod(target, permissions(directory.mode))
+
+
+def _directory(top: Path, path: PurePosixPath) -> AbstractContextManager[int]:
+    return closing_fd(open_beneath_no_symlinks(top, str(path), os.O_DIRECTORY))

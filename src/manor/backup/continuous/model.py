@@ -82,6 +82,9 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
             increments=[snapshot for snapshot in self.increments if snapshot.volume == key],
         )
 
+    def last_timeline(self, *keys: str) -> int:
+        return max((piece.stream.timeline for piece in self.pieces if piece.stream.volume in keys), default=0)
+
     def volumes(self) -> set[str]:
         snapshots = (*self.bases, *self.increments)
         return {snapshot.volume for snapshot in snapshots} | {piece.stream.volume for piece in self.pieces}

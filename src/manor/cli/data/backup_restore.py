@@ -57,7 +57,8 @@ def _read_time(text: str, now: datetime) -> int:
         raise ValueError(text)
     parts = found.groupdict("")
     zone = time.fromisoformat(f"00:00{parts['zone'].replace('UTC', 'Z')}").tzinfo
-    clock = time(*(int(parts.get(unit) or 0) for unit in ("hour", "minute", "second")), 0, zone)
+    hour, minute, second = (int(parts.get(unit) or 0) for unit in ("hour", "minute", "second"))
+    clock = time(hour, minute, second, tzinfo=zone)
     day = date.fromisoformat(parts["day"]) if parts["day"] else _last_day_with(clock, now)
     fraction = parts.get("fraction") or ".999"
     return 1000 * _only_timestamp(datetime.combine(day, clock)) + int(fraction[1:4].ljust(3, "0"))

@@ -4,13 +4,23 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     modules={
+        "backup.continuous.plan": "backup.choice.shortfalls",
+        "backup.continuous.unsaved_content": "backup.choice.uncovered",
         "backup.script_statuses": "shell.statuses",
         "backup.watchdog": "kernel.watchdog",
     },
     names={
+        "backup.choice.shortfalls:moment_of": "compatibility.retired.unused.backup:moment_of",
+        "backup.choice.shortfalls:refuse_replaced": "backup.choice.chooser:refuse_replaced",
+        "backup.choice.shortfalls:release_of": "backup.restore_plan:release_of",
+        "backup.choice.shortfalls:with_later_files": "backup.choice.candidates:with_later_files",
+        "backup.continuous.later_files:add_later_files": "compatibility.retired.unused.backup:add_later_files",
         "backup.daemon:is_due": "backup.due:is_due",
         "backup.databases:require_loaded": "compatibility.retired.unused.backup:require_loaded",
         "backup.databases:shell": "shell:shell_command",
+        "backup.history:Choice": "backup.choice.newest:Choice",
+        "backup.history:avoid_rejected": "backup.choice.chooser:avoid_rejected",
+        "backup.history:choose": "compatibility.retired.unused.backup:choose",
         "backup.methods:capture": "compatibility.retired.unused.backup:capture",
         "backup.model:Snapshot": "BackupSnapshot",
         "backup.dumps:GZIP_MAGIC": "volumes.dump_check:GZIP_MAGIC",

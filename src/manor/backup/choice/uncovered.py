@@ -1,4 +1,4 @@
-"""Refuse a moment at which a volume had new content that was in no backup yet, and find others that work. No I/O."""
+"""Refuse a moment that a volume's continuous backup lacks, and find the nearest ones that work."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from operator import attrgetter
 
 from manor.backup.continuous import moments
 from manor.backup.continuous.model import Listing
-from manor.backup.history import UnclearChoice, format_time
+from manor.backup.history import UnclearChoice, format_moment, format_time
 from manor.backup.model import BackupSnapshot
 from manor.config.errors import ManorError
 from manor.volumes.pin import VolumePin
 
 
 class UnsavedContent(UnclearChoice):
-    """`earlier` is a moment before that content, and `later` that of the volume's next backup, if it has one."""
+    """`earlier` is a moment before what is missing, and `later` that of the volume's next backup, if it has one."""
 
     def __init__(self, text: str, *, earlier: int, later: int | None) -> None:
         super().__init__(text)
@@ -29,8 +29,7 @@ def refuse_unsaved_content(
 
     `snapshots` are the volume's. `pin` is that of the live volume, whose content may have no backup at all.
     """
-    beginnings = moments.beginnings(listing.of_volume(chosen.volume))
-    known = [snapshot for snapshot in beginnings if snapshot.cluster == chosen.cluster]
+    known = _beginnings(chosen, listing)
     volume_ids = {
         origin: snapshot.volume_id for snapshot in known for origin in (*snapshot.earlier_origins, snapshot.origin)
     }
@@ -39,7 +38,7 @@ def refuse_unsaved_content(
     origin = max((origin for origin in volume_ids if chosen.generation < origin <= at), default=None)
     if origin is None:
         return
-    known += [snapshot for snapshot in snapshots if snapshot.cluster == chosen.cluster and not snapshot.is_continuous]
+    known += _scheduled(chosen, snapshots)
     following = min((snapshot for snapshot in known if snapshot.origin >= origin), key=attrgetter("time"), default=None)
     if following is not None and following.time <= at:  # it was passed over for a reason of its own
         return
@@ -57,10 +56,43 @@ def refuse_unsaved_content(
     )
 
 
+def refuse_gap(
+    chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot], listing: Listing, at: int, pin: VolumePin | None
+) -> None:
+    """Raise UnsavedContent if the chosen WAL ends before `at`, unless that is the last that was saved of a lost volume.
+
+    The arguments are those of `refuse_unsaved_content`.
+    """
+    needed = at - 999 if at == _end_of_second(at) else at  # `manor backup list` shows the last second, whole or not
+    if chosen.replay is None or chosen.replay.moment is None or chosen.replay.moment >= needed:
+        return
+    known = (*_beginnings(chosen, listing), *_scheduled(chosen, snapshots))
+    following = min((snapshot.time for snapshot in known if snapshot.time > at), default=None)
+    if following is None and pin is None:
+        return
+    lack = f"ends at {format_moment(chosen.time)}"
+    if following is not None:
+        lack = f"has a gap from {format_moment(chosen.time)} to {format_moment(following)}"
+    raise UnsavedContent(
+        f"the continuous backup of {chosen.volume} {lack}",
+        earlier=chosen.time,
+        later=None if following is None else _end_of_second(following),
+    )
+
+
+def _beginnings(chosen: BackupSnapshot, listing: Listing) -> list[BackupSnapshot]:
+    beginnings = moments.beginnings(listing.of_volume(chosen.volume))
+    return [snapshot for snapshot in beginnings if snapshot.cluster == chosen.cluster]
+
+
+def _scheduled(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> list[BackupSnapshot]:
+    return [snapshot for snapshot in snapshots if snapshot.cluster == chosen.cluster and not snapshot.is_continuous]
+
+
 def describe_nearest_moments(refusal: UnsavedContent, plan_at: Callable[[int], object]) -> str:
     """Return the advice after a refusal. Each moment in it has been tried on all volumes of the request."""
     found = [_nearest(refusal, attrgetter(direction), plan_at) for direction in ("earlier", "later")]
-    options = [f"`--at {format_time(moment)}`" for moment in found if moment is not None]
+    options = [f"`--at {format_moment(moment)}`" for moment in found if moment is not None]
     return f"the nearest that you can restore is {' or '.join(options)}" if options else "see `manor backup list`"
 
 
