@@ -26,7 +26,6 @@ import pytest
 
 from benchmarks.measure import PeerMissing, Row, Size
 from benchmarks.recovery_site import PROJECT, orders, write_project
-from manor.backup.continuous.streamer import SPOOLS
 from manor.demo.wait import wait_until
 from manor.kernel import process
 from manor.model.backup_status import Continuity
@@ -146,9 +145,13 @@ def _await_next_upload(site: _Site, kind: str) -> None:
     """Return when the node has begun an upload after a whole interval without one."""
     volumes = site.user.cluster.file(site.host, _VOLUMES_DIRECTORY)
     if kind == "rows":
-        (state,) = (volumes / _DATA).glob(f"{SPOOLS}/*/state.json")  # it is written at the start of each upload
-        for _ in range(2):
-            _await_change(lambda: state.stat().st_mtime_ns)
+        node_pid = site.user.cluster.record.running[site.host].pid
+
+        def is_uploading() -> bool:
+            return _sum_over_processes(node_pid, [b"--tag=manor-wal,project"], lambda _: 1) > 0
+
+        for _ in range(4 if is_uploading() else 3):  # the start of one, its end, and the start of the next
+            _await_change(is_uploading)
     else:
         _await_change((volumes / _UPLOADS / "work").exists)
 

@@ -55,11 +55,8 @@ def check_staged(target: Target) -> str:
     doubt = _compare_layouts(target, staged, facts)
     if not os.listdir(staged):  # there is nothing that could go unused
         return doubt
-    services = services_writing(target)
     try:
-        _require_served_directory(target, services, databases)
-        _require_mounted_part(target, services, staged)
-        require_read(target, facts.redis_stores)
+        _require_found(target, staged, databases, facts.redis_stores)
     except BackupFailed:
         (_staging(target) / "complete").unlink(missing_ok=True)
         remove_tree(staged)
@@ -68,6 +65,19 @@ def check_staged(target: Target) -> str:
     if databases:
         mark_unopened(target.path, staged)
     return doubt
+
+
+def require_found(target: Target, content: Path) -> None:
+    """Raise BackupFailed if the volume's services certainly would not find the data of this content."""
+    if os.listdir(content):
+        _require_found(target, content, _find_databases(content), find_stores(content))
+
+
+def _require_found(target: Target, content: Path, databases: Collection[str], redis_stores: list[Store]) -> None:
+    services = services_writing(target)
+    _require_served_directory(target, services, databases)
+    _require_mounted_part(target, services, content)
+    require_read(target, redis_stores)
 
 
 def _require_served_directory(target: Target, services: Collection[Instance], databases: Collection[str]) -> None:

@@ -82,7 +82,7 @@ def is_starting(container: Record) -> bool:
             contextlib.suppress(OSError),
             closing_fd(open_beneath_no_symlinks(f"/proc/{pid}/cwd", "postmaster.pid", os.O_NONBLOCK)) as file,
         ):
-            if os.read(file, _PID_FILE_BYTES_MAX).split()[-1:] == [b"starting"]:
+            if os.read(file, _PID_FILE_BYTES_MAX).split()[-1:] in ([b"starting"], [b"standby"]):
                 return True
     return False
 

@@ -16,18 +16,18 @@ from typing import Final
 
 import msgspec
 
-from manor.backup import drill_lock, dumps, history, isolated
+from manor.backup import drill_lock, history, isolated
 from manor.backup.config import NEVER, TRANSFER_WITHIN_S
+from manor.backup.content_check import require_found
 from manor.backup.continuous import moments
+from manor.backup.continuous.model import Listing
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.damage import check_repository, recording
 from manor.backup.data_checks import check_server, check_sqlite_files
 from manor.backup.databases import find_servers
-from manor.backup.model import BackupSnapshot, Target, has_passed, is_future
+from manor.backup.model import BackupSnapshot, StagedNotes, Target, has_passed, is_future
 from manor.backup.node import Node, now_ms
-from manor.backup.redis_stores import find_stores, require_read
-from manor.backup.restore import fetch
-from manor.backup.staged_server import prepare_database
+from manor.backup.restore import fetch, prepare
 from manor.config.errors import ManorError
 from manor.kernel.files import remove_tree
 from manor.kernel.forked_call import ForkedCall
@@ -106,10 +106,8 @@ def _attempt(node: Node, key: str, directory: Path) -> Drill:
         pin = node.pin(key)
         target = node.target(key)
         newest = history.newest_own(node.restic().snapshots(key), cluster, pin)
-        streams = (
-            moments.candidates(list_continuous(node.restic()).of_volume(key), None) if node.config().window_s else []
-        )
-        latest = history.newest_own([snapshot for snapshot in streams if snapshot.replay is not None], cluster, pin)
+        continuous = list_continuous(node.restic()).of_volume(key) if node.config().window_s else Listing()
+        latest = history.newest_own(moments.candidates(continuous, None), cluster, pin)
         if newest is None and latest is None:
             raise ManorError("the repository has no backup of it; run `manor backup now`")
         results = []
@@ -146,21 +144,28 @@ def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, dir
     without_cache = dataclasses.replace(node, directory=scratch)  # as after the loss of this node
     with recording(node, key):
         fetched = fetch(without_cache, snapshot, scratch / "snapshot")
-    if fetched.dump is not None:
-        dumps.feed(target, fetched)
-    prepare_database(target, snapshot, fetched, sets_logins=False)
+    notes = prepare(node, target, snapshot, fetched, is_drill=True)
     volume = fetched.data.rename(scratch / "restored" / target.name)
-    require_read(target, find_stores(volume))
+    require_found(target, volume)
     done = (
         f"restored {snapshot.id[:8]}"
         if snapshot.replay is None
         else f"replayed the WAL to {history.format_time(snapshot.time)}"
     )
-    results = [done, *check_sqlite_files(volume)]
+    results = [done, *_describe_logins(notes), *check_sqlite_files(volume)]
     results += _start_service(target, snapshot, scratch, directory / "drill.log")
     if (damage := check_repository(node, key)) is not None:
         results.append(f"but {damage.text}")
     return "; ".join(results)
+
+
+def _describe_logins(notes: StagedNotes) -> list[str]:
+    """Return what was done to the logins. Raises ManorError if a restore would fail for that."""
+    if notes.login_failure and notes.has_other_logins:
+        raise ManorError(f"the backup has other passwords, which manor cannot replace: {notes.login_failure}")
+    if notes.login_failure:
+        return [f"a restore could not set other passwords: {notes.login_failure}"]
+    return [f"set the logins {notes.logins}"] if notes.logins else []
 
 
 def _start_service(target: Target, snapshot: BackupSnapshot, scratch: Path, log: Path) -> list[str]:

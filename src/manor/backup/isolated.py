@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import time
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 
 from manor.backup.model import Target
 from manor.config.errors import ManorError
+from manor.config.program_errors import without_middle
 from manor.container.launch import LaunchFailed
 from manor.container.pid_one import discards_signal
 from manor.delivery.layers import missing_layers
@@ -46,6 +48,7 @@ STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
 STOPS_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
 _PROBE_INTERVAL_MAX_S: Final = 5.0
+_POSTGRES_FAILURE: Final = re.compile("(FATAL|PANIC):  (?!the database system is)")
 
 
 class Exited(Exception):
@@ -114,8 +117,10 @@ def database_service(target: Target) -> Instance | None:
 
 
 def quote_last_line(log: Path) -> str:
-    """Return a copy's last output, to end an error message with."""
+    """Return a copy's last output, to end an error message with. PostgreSQL logs its shutdown after the cause."""
     lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
+    if causes := [line for line in lines if _POSTGRES_FAILURE.search(line)]:
+        return f" (its last error: {without_middle(causes[-1])})"
     return f" (its last line: {lines[-1][:200]})" if lines else ""
 
 

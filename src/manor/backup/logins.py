@@ -19,6 +19,7 @@ from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupSnapshot, Target
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
+from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.state import Record
@@ -82,13 +83,18 @@ def without_authentication(volume: Path, directory: str, server: Server) -> Iter
     with closing_fd(open_beneath_no_symlinks(volume, directory, os.O_DIRECTORY)) as top, contextlib.ExitStack() as undo:
         with contextlib.suppress(FileNotFoundError):
             os.rename(name, aside, src_dir_fd=top, dst_dir_fd=top)
-            undo.callback(os.rename, aside, name, src_dir_fd=top, dst_dir_fd=top)
+            undo.callback(_put_back, aside, name, top)
         with open(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=top), "wb") as file:
-            undo.callback(os.unlink, name, dir_fd=top)
+            undo.callback(remove_tree, name, dir_fd=top)  # unless the image has deleted it, as Bitnami's does
             owner = os.fstat(top)
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
             file.write(content)
         yield
+
+
+def _put_back(aside: str, name: str, directory: int) -> None:
+    with contextlib.suppress(FileNotFoundError):  # the image has deleted it, and would at its next start
+        os.rename(aside, name, src_dir_fd=directory, dst_dir_fd=directory)
 
 
 def mysql_variables(target: Target, service: Instance, directory: str) -> dict[str, str]:

@@ -61,6 +61,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
     base_time: int = 0
     moment: int | None = None  # it has the commits up to this time; None: all
     end: int = 0  # it has no WAL from this position on; an older client does not say
+    settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
 
 
 class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -242,6 +243,7 @@ class Recovery:
 
     directory: str
     position: int  # that it must reach
+    end: int = 0  # that it must not pass
 
 
 @dataclass(frozen=True, slots=True)

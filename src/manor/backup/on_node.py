@@ -49,6 +49,7 @@ def perform(node: Node, request: Request) -> Response:
             return Response(id=cluster, status=read_backup_status(node.status_file))
         case "back-up" if not methods.is_excluded(node.target(request.volume)):
             snapshot = take.back_up(node, request.volume, request.set_id)
+            maintenance.request_base(node, request.volume)
             doubt = dumps.describe_unloadable(node.target(request.volume)) if snapshot.is_dump else ""
             if snapshot.method == UNSAFE:
                 doubt = methods.describe_unsafe(node.target(request.volume))

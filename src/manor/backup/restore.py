@@ -14,7 +14,9 @@ from manor.backup import damage, deferred, dumps, isolated, logins, stored
 from manor.backup.content_check import check_staged
 from manor.backup.continuous.later_files import bring_to_moment
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
+from manor.backup.continuous.unlogged_files import install_settings
 from manor.backup.drill_lock import end_drills, without_drill
+from manor.backup.journal import logging_errors
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.backup.node import Node
 from manor.backup.sparse_files import download, plan_download
@@ -42,6 +44,8 @@ def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     _move_copies(scratch / "copies", data)
     if wal is not None:
         install_wal(wal, data)
+    if wal is not None and snapshot.replay is not None and snapshot.replay.settings:
+        install_settings(restic, snapshot.replay.settings, data, wal.stream.directory, scratch / "settings")
     snapshot.apply_owner(data)
     if snapshot.later_files is not None:
         bring_to_moment(restic, snapshot, data, scratch / "later")
@@ -97,14 +101,19 @@ def _loads_on_disk(node: Node, snapshot: BackupSnapshot, target: Target, directo
     return most <= available_bytes(disk.free, disk.total)
 
 
-def _prepare_database(node: Node, target: Target, snapshot: BackupSnapshot, restored: Restored) -> StagedNotes:
+def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Restored, *, is_drill: bool) -> StagedNotes:
+    """Turn a fetched snapshot into the volume's next content. Raises ManorError, OSError.
+
+    A drill sets the logins although they are unchanged, as a restore with other passwords will have to.
+    """
+    if restored.dump is not None:
+        dumps.feed(target, restored)
     config = node.config() if node.config_file.exists() else None
     deployed = logins.deployed_logins(target, config.repository.key if config else "")
     is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
     is_own = is_own_cluster and snapshot.volume == f"{target.sandbox}/{target.name}"
-    notes = prepare_database(
-        target, snapshot, restored, sets_logins=logins.may_differ(snapshot, deployed, is_own=is_own)
-    )
+    sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
+    notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)
     return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest))
 
 
@@ -142,13 +151,12 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
             else:
                 with damage.recording(node, key):
                     restored = fetch(node, snapshot, scratch)
-            if restored.dump is not None:
-                if may_defer and not target.path.exists() and not isolated.services_writing(target):
-                    deferred.keep(target, snapshot, scratch)
-                    node.update_status(key, load_failure=None)
-                    raise DumpDeferred
-                dumps.feed(target, restored)
-            notes = _prepare_database(node, target, snapshot, restored)
+            is_deferrable = may_defer and restored.dump is not None and not target.path.exists()
+            if is_deferrable and not isolated.services_writing(target):
+                deferred.keep(target, snapshot, scratch)
+                node.update_status(key, load_failure=None)
+                raise DumpDeferred
+            notes = prepare(node, target, snapshot, restored, is_drill=False)
             write_whole(data.with_name(_NOTES_FILE), msgspec.json.encode(notes))
             if scratch == on_disk:
                 data.mkdir()
@@ -158,4 +166,5 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
             check_staged(target)
             deferred.discard(target)
         finally:
-            remove_tree(scratch)
+            with logging_errors(f"cannot delete {scratch}"):  # the next restore does
+                remove_tree(scratch)

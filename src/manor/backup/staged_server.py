@@ -1,25 +1,33 @@
-"""Start a database on its staged copy, isolated, to replay its WAL and set its logins while the site still runs."""
+"""Start a database on its staged copy, isolated, to recover it and set its logins while the site still runs."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from typing import Final
 
 from msgspec.structs import replace
 
 from manor.backup import databases, inside, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
-from manor.backup.continuous.wal_files import read_control
+from manor.backup.continuous.unlogged_files import find_tablespaces
+from manor.backup.continuous.wal_files import Control, list_names, read_control
 from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
+from manor.backup.timelines import ISOLATED_VARIABLES, DataDirectory
 from manor.config.errors import ManorError
 from manor.kernel.process import is_alive
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command, shell_script
+from manor.volumes.replaced import replaced_contents
+
+_OTHER_BACKUP: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -28,42 +36,62 @@ class _Database:
     volume: Path  # the staged copy, in a directory of scratch volumes
     directory: str
     server: Server
+    recovers: bool  # it is a PostgreSQL that begins a timeline
 
 
 def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restored, *, sets_logins: bool) -> StagedNotes:
     """Replay a restored base, and set the logins if `sets_logins`. Return what the user must be told.
 
-    Without a deployed service, the WAL is replayed at its first start. Raises BackupFailed if a replay fails, OSError.
+    Without either, or without a deployed service, PostgreSQL recovers at its first start.
+    Raises BackupFailed if a replay fails, OSError.
     """
-    if restored.recovery is None and not sets_logins:
-        return StagedNotes()
-    service = isolated.database_service(target)
     servers = {
         path: server for path, server in databases.find_servers(restored.data).items() if logins.has_logins(server)
     }
-    if service is None or not servers:
-        return StagedNotes()
-    if len(servers) > 1:
-        return StagedNotes(login_failure="the volume has several databases")
-    [(directory, server)] = servers.items()
-    volumes = restored.data.with_name("started")
-    volumes.mkdir()
-    database = _Database(target=target, volume=volumes / target.name, directory=directory, server=server)
-    restored.data.rename(database.volume)
-    try:
-        return _start(database, service, restored.recovery, snapshot.login if sets_logins else None)
-    finally:
-        database.volume.rename(restored.data)
+    recovering = [] if restored.dump is not None else _reserve_timelines(target, snapshot, restored.data, servers)
+    is_needed = bool(servers) and (restored.recovery is not None or sets_logins)
+    service = isolated.database_service(target) if is_needed else None
+    if service is not None and len(servers) == 1:
+        [(directory, server)] = servers.items()
+        volumes = restored.data.with_name("started")
+        volumes.mkdir()
+        database = _Database(
+            target=target, volume=volumes / target.name, directory=directory, server=server, recovers=bool(recovering)
+        )
+        restored.data.rename(database.volume)
+        try:
+            notes = _start(database, service, restored.recovery, snapshot.login if sets_logins else None)
+        finally:
+            database.volume.rename(restored.data)
+    else:
+        notes = StagedNotes(login_failure="" if service is None else "the volume has several databases")
+        for data_directory in recovering:
+            if data_directory.has_settings:
+                data_directory.request_recovery()
+    if restored.recovery is not None:
+        _require_tablespaces(restored.data, restored.recovery.directory)
+    return notes
+
+
+def _reserve_timelines(
+    target: Target, snapshot: BackupSnapshot, data: Path, servers: Mapping[str, Server]
+) -> list[DataDirectory]:
+    """Return the data directories that can begin a timeline, after telling them which ones are taken."""
+    found = (DataDirectory(data, path) for path, server in servers.items() if server is POSTGRES)
+    recovering = [directory for directory in found if directory.can_recover]
+    for directory in recovering:
+        directory.reserve_timelines(snapshot.last_timeline, [*replaced_contents(target.path), target.path])
+    return recovering
 
 
 def _start(database: _Database, service: Instance, recovery: Recovery | None, former_user: str | None) -> StagedNotes:
     notes = StagedNotes()
-    first_checkpoint = 0 if recovery is None else read_control(database.volume, database.directory).checkpoint
+    first = None if recovery is None else read_control(database.volume, database.directory)
 
     def use(container: Record) -> None:
         nonlocal notes
-        if recovery is not None:
-            _await_recovery(database, container, recovery, first_checkpoint)
+        if recovery is not None and first is not None:
+            _await_recovery(database, container, recovery, first)
         if former_user is not None:
             try:
                 _await_connections(database, container)
@@ -71,13 +99,15 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
             except ManorError as error:
                 notes = StagedNotes(login_failure=str(error))
 
-    # Its health check may need the very password, or another service.
-    config = replace(service.container, readiness=None, health=None)
+    variables = ISOLATED_VARIABLES if database.recovers else {}
     if database.server is MYSQL:
         variables = logins.mysql_variables(database.target, service, database.directory)
-        config = replace(config, environ={**config.environ, **variables})
+    # Its health check may need the very password, or another service.
+    config = replace(service.container, readiness=None, health=None, environ={**service.container.environ, **variables})
     log = database.volume.parent.with_name("server.log")
     with contextlib.ExitStack() as stack:
+        if database.recovers:
+            stack.enter_context(DataDirectory(database.volume, database.directory).recovering_in_isolation())
         if former_user is not None:
             stack.enter_context(logins.without_authentication(database.volume, database.directory, database.server))
         unchecked = replace(service, container=config)
@@ -86,22 +116,43 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
         return notes
     failure = f"{service.name.process} does not run on it: {failure}{isolated.quote_last_line(log)}"
     if recovery is not None:
-        raise BackupFailed("method", f"cannot replay the WAL, because {failure}; deploy the release of that moment")
+        remedy = f"deploy the image and settings of that moment, or {_OTHER_BACKUP}"
+        raise BackupFailed("method", f"cannot replay the WAL, because {failure}; {remedy}")
     return StagedNotes(login_failure=failure)
 
 
-def _await_recovery(database: _Database, container: Record, recovery: Recovery, first_checkpoint: int) -> None:
+def _await_recovery(database: _Database, container: Record, recovery: Recovery, first: Control) -> None:
     """Wait for the checkpoint that ends a recovery, and check its place: PostgreSQL takes damage for the WAL's end."""
     started_at = time.monotonic()
     while True:
         control = read_control(database.volume, database.directory)
-        if control.is_in_production and control.checkpoint != first_checkpoint:
+        if control.is_in_production and control.checkpoint != first.checkpoint:
             break
         _pause(database, container, started_at, TRANSFER_WITHIN_S)
-    if control.redo < recovery.position:
-        missing = recovery.position - control.redo
-        remedy = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
-        raise BackupFailed("method", f"PostgreSQL has ended the replay {missing:,} bytes of WAL too early; {remedy}")
+    has_forked = control.timeline != first.timeline
+    reached = DataDirectory(database.volume, database.directory).fork_position() if has_forked else control.redo
+    if reached < recovery.position:
+        cause = f"PostgreSQL has ended the replay {recovery.position - reached:,} bytes of WAL too early"
+        raise BackupFailed("method", f"{cause}; {_OTHER_BACKUP}")
+    if has_forked and reached > recovery.end:
+        remedy = "remove `restore_command` from the service's command"
+        raise BackupFailed("method", f"PostgreSQL has replayed WAL from after the moment; {remedy}")
+
+
+def _require_tablespaces(data: Path, directory: str) -> None:
+    """Raise BackupFailed if a tablespace is not in the restored content. Its link has the container's path."""
+    for name, link in find_tablespaces(data, directory).items():
+        parts = PurePosixPath(link).parts
+        if not any(_has_tablespace(data, "/".join(parts[skipped:])) for skipped in range(1, len(parts))):
+            cause = f"at that moment the database had the tablespace {name} in {link!a}, which this backup lacks"
+            raise BackupFailed("method", f"{cause}; {_OTHER_BACKUP}")
+
+
+def _has_tablespace(data: Path, path: str) -> bool:
+    try:
+        return any(re.fullmatch("PG_[0-9]+_[0-9]+", name) for name in list_names(data, path))
+    except OSError:
+        return False
 
 
 def _await_connections(database: _Database, container: Record) -> None:

@@ -1,8 +1,12 @@
 """A real PostgreSQL in a lithos container, with a node's continuous backups running beside it."""
 
+import contextlib
+import os
+import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import msgspec
 
@@ -10,6 +14,9 @@ from manor.backup import restore
 from manor.backup.continuous import maintenance, moments
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.node import now_ms
+from manor.kernel import process
+from manor.verwalter.backup_files import read_backup_status
+from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT
 from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
@@ -19,14 +26,15 @@ from tests.waiting import NODE_ERRORS, wait_until
 SERVICE = """
 import sys
 from pathlib import Path
-from manor.backup.continuous import service, streamer
+from manor.backup.continuous import increments, service, span_summary, streamer
 from tests.backup.places import node_at
 service.TICK_S = 0.2
 service.FIRST_INCREMENT_AFTER_S = 0
-streamer._RETRY_AFTER_S = 1
+streamer._RETRY_AFTER_S = span_summary._RETRY_AFTER_S = 1
 exec(sys.argv[2])
 service.run(node_at(Path(sys.argv[1])))
 """
+FILL = "create table if not exists filler (n int); insert into filler select generate_series(1, 60000)"
 
 
 def turn_on(node, window_s=86_400):
@@ -112,3 +120,22 @@ class Streamed(Database):
         self.generation += 1
         declare(self.node)
         pin_volume(self.node, self.generation)
+
+
+def processes_named(database, name):
+    found = []
+    for pid in process.descendants(process.parent(database.machine.pid("shop/app.0"))):
+        with contextlib.suppress(OSError):  # it has ended
+            found += [pid] * (Path(f"/proc/{pid}/comm").read_text().strip() == name)
+    return found
+
+
+def kill_named(database, name):
+    for pid in processes_named(database, name):
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
+def problems(database):
+    database.node.publish_due_times({KEY: None})
+    return describe_backup_errors(read_backup_status(database.node.status_file), now_ms())

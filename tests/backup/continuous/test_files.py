@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from manor.backup import daemon, paused_copy, restore
 from manor.backup.choice.candidates import with_later_files
-from manor.backup.continuous import increments, maintenance, moments, second_copy, service
+from manor.backup.continuous import increments, maintenance, moments, second_copy, service, span_summary
 from manor.backup.continuous.last_writes import store_last_writes
 from manor.backup.continuous.model import Base, Stream
 from manor.backup.continuous.repository import list_continuous
@@ -124,6 +124,27 @@ def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_tha
     node.update_status(KEY, continuity=None)  # as just after `manor backup enable`
     store_last_writes(node, KEY)
     assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"
+
+
+@pytest.mark.slow
+def test_a_lost_increment_is_replaced_although_nothing_has_changed(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
+    monkeypatch.setattr(service, "FIRST_INCREMENT_AFTER_S", 0)
+    monkeypatch.setattr(span_summary, "_CHECK_EVERY_S", 1)
+    monkeypatch.setattr(span_summary, "_LISTINGS_APART_S", 1)
+    pin_volume(node)
+    turn_on(node)
+    running = service.Service(node)
+
+    def tick_until(what, condition):
+        wait_until(lambda: running.tick() and condition(node.status(KEY).continuity), what, tolerate=NODE_ERRORS)
+
+    tick_until("an increment", lambda continuity: continuity.protected_until)
+    [first] = list_continuous(node.restic()).increments
+    node.restic().run_unlocking(["forget", first.id])
+    tick_until("the problem", lambda continuity: continuity.failure and "has lost a part" in continuity.failure.text)
+    tick_until("its end", lambda continuity: continuity.protected_until and not continuity.failure)
+    assert len(list_continuous(node.restic()).increments) == 1
 
 
 @pytest.mark.parametrize("crashing", ["__init__", "_maintain"])

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup.continuous import moments, retention
-from manor.backup.continuous.model import BASE, Base, Listing, Piece, Stream
+from manor.backup.continuous.model import BASE, Base, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
 from manor.backup.protocol import Response
 from manor.backup.restore_plan import RestoreRequest, chosen_backups, describe_step, restored_releases
@@ -386,6 +386,17 @@ def test_retention_keeps_every_moment_of_the_window_and_little_else():
     [last] = moments.spans(remaining(listing, 9000, 48))
     assert (last.since // HOUR, last.until // HOUR) == (77, 100)
     assert remaining(listing, 9000, 48, keeps_last=False) == Listing()
+
+
+def test_a_replay_has_the_last_settings_since_its_base_which_are_kept_with_that():
+    listing = streamed("s", 5, 100, bases=[5, 29, 53, 77])
+    listing.settings.extend(
+        Settings(id=f"at {hour}", stream=listing.pieces[0].stream, time=hour * HOUR) for hour in (6, 31, 40)
+    )
+    kept = remaining(listing, 100, 48)
+    assert [settings.id for settings in kept.settings] == ["at 31", "at 40"]
+    chosen = [moments.candidates(kept, hour * HOUR)[0].replay.settings for hour in (30, 39, 40, 60)]
+    assert chosen == ["", "at 31", "at 40", ""]
 
 
 def test_increments_are_thinned_with_age():

@@ -1,6 +1,5 @@
 """A real PostgreSQL comes back as it was at any moment, and its stream never harms it."""
 
-import contextlib
 import os
 import random
 import signal
@@ -13,11 +12,8 @@ from manor.backup import drill, restore
 from manor.backup.continuous import moments, replay
 from manor.backup.continuous.last_writes import store_last_writes
 from manor.backup.model import BackupFailed
-from manor.backup.node import now_ms
 from manor.kernel import process
-from manor.verwalter.backup_files import read_backup_status
-from manor.verwalter.health.backup_errors import describe_backup_errors
-from tests.backup.continuous.streamed import Streamed
+from tests.backup.continuous.streamed import FILL, Streamed, kill_named, problems, processes_named
 from tests.backup.test_dumps import POSTGRES
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -26,26 +22,6 @@ from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 NEWEST = pytest.param("postgres18", marks=[pytest.mark.backups, pytest.mark.skipif(not SERVERS, reason="no servers")])
-FILL = "create table if not exists filler (n int); insert into filler select generate_series(1, 60000)"
-
-
-def processes_named(database, name):
-    found = []
-    for pid in process.descendants(process.parent(database.machine.pid("shop/app.0"))):
-        with contextlib.suppress(OSError):  # it has ended
-            found += [pid] * (Path(f"/proc/{pid}/comm").read_text().strip() == name)
-    return found
-
-
-def kill_named(database, name):
-    for pid in processes_named(database, name):
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-
-
-def problems(database):
-    database.node.publish_due_times({KEY: None})
-    return describe_backup_errors(read_backup_status(database.node.status_file), now_ms())
 
 
 @pytest.mark.parametrize("servers", [None, NEWEST])
@@ -127,7 +103,7 @@ def test_random_restarts_moves_and_power_losses_keep_every_moment(machine, node,
         machine.stop()
         for state in node.directory.glob(f"volumes/{KEY}/streams/*/state.json"):
             state.write_text(state.read_text().replace(process.boot_id(), "an earlier boot"))
-            with max((state.parent / "wal").iterdir(), default=state.with_name("none")).open("ab") as unflushed:
+            with max((state.parent / "wal").glob("*[0-9A-F]"), default=state.with_name("none")).open("ab") as unflushed:
                 unflushed.write(b"junk")
         database.start()
         database.start_service()
@@ -182,7 +158,7 @@ def test_lost_wal_is_a_gap_that_a_new_base_closes_and_no_restore_passes(machine,
     def damaging(damage):
         def add_damaged_piece(restic, piece, directory, scratch):
             add_piece(restic, piece, directory, scratch)
-            damage(sorted(directory.iterdir())[-2])
+            damage(sorted(directory.glob("*[0-9A-F]"))[-2])
 
         return add_damaged_piece
 
@@ -252,7 +228,13 @@ def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(
     [
         ("rm /usr/lib/postgresql/*/bin/pg_receivewal /usr/bin/pg_receivewal -f", "", "the image lacks `pg_receivewal`"),
         pytest.param(
-            "", "-c wal_level=minimal -c max_wal_senders=0", "needs `wal_level` above", marks=pytest.mark.backups
+            "", "-c wal_level=minimal -c max_wal_senders=0", "`wal_level` above minimal", marks=pytest.mark.backups
+        ),
+        pytest.param(
+            "echo host all all all trust > /hba; echo local all all trust >> /hba",
+            "-c hba_file=/hba",
+            "the line `local replication all md5`",
+            marks=pytest.mark.backups,
         ),
         pytest.param("", "-c full_page_writes=off", "`full_page_writes` is off", marks=pytest.mark.backups),
     ],
@@ -260,7 +242,7 @@ def test_a_hung_receiver_a_lost_repository_and_a_full_disk_cost_only_protection(
 def test_a_database_that_cannot_stream_says_why_and_gets_increments(machine, node, request, prefix, settings, message):  # noqa: F811
     database = Streamed(machine, node, request, f"{prefix}{POSTGRES.format(options='')}", settings)
     database.query("checkpoint")
-    database.start_service("from manor.backup.continuous import increments; increments.EVERY_S = 1")
+    database.start_service("increments.EVERY_S = 1; streamer._REFUSED_MAX_S = 3")
     wait_until(
         lambda: bool(database.continuity() and database.continuity().obstacle), "the obstacle", tolerate=NODE_ERRORS
     )

@@ -28,7 +28,6 @@ from manor.volumes.replaced import replaced_contents
 EVERY_S: Final = 240.0  # with the time of a backup, that is at least every five minutes
 _REST_FACTOR: Final = 10  # a volume rests this many times as long as its backup has taken
 _OVERDUE_AFTER_RESTS: Final = 3
-_UNSUITABLE_REST_S: Final = 6 * 3600.0
 _STATE_FILE: Final = "increment.json"
 
 
@@ -38,6 +37,7 @@ class Increment(msgspec.Struct, frozen=True, kw_only=True):
     protected_until: int | None = None  # None: it gets no increments
     rest_s: float = EVERY_S
     obstacle: str = ""
+    sequence: int = 0  # of the increment that has that state
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,11 +53,14 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
         return self.checked_at if time - self.checked_at > _OVERDUE_AFTER_RESTS * 1000 * self.rest_s else 0
 
 
-def back_up_changes(node: Node, key: str, *, is_streamable: bool, is_last: bool = False) -> Increment:
+def back_up_changes(
+    node: Node, key: str, *, is_streamable: bool, is_last: bool = False, is_lost: bool = False
+) -> Increment:
     """Take an increment unless the last one is still current. `is_streamable`: leave PostgreSQL to its stream.
 
-    A volume's last increment is taken even so, to tell a restore that nothing later is missing.
-    It waits for a running backup or restore, at which any other raises BlockingIOError. Raises ManorError, OSError.
+    A volume's last increment is taken even so, to tell a restore that nothing later is missing. So is one that replaces
+    an increment that `is_lost`.
+    The last waits for a running backup or restore, at which others raise BlockingIOError. Raises ManorError, OSError.
     """
     began_at = time.monotonic()
     now = now_ms()
@@ -74,7 +77,7 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool, is_last: bool 
         if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
             redis.save(target, pid, only_changes=True)
         fingerprint = _fingerprint(node, target, pin)
-        if is_last or fingerprint != state.fingerprint or not fingerprint:
+        if is_last or is_lost or fingerprint != state.fingerprint or not fingerprint:
             # The number survives the loss of the state, and a clock that is set back.
             sequence = max(state.sequence + 1, now)
             snapshot = replace(take.describe(node, target), sequence=sequence, gap_since=state.gap_until(now))
@@ -82,10 +85,14 @@ def back_up_changes(node: Node, key: str, *, is_streamable: bool, is_last: bool 
             try:
                 _store(node, target, snapshot, work)
             except CannotCopy as error:
-                return Increment(rest_s=_UNSUITABLE_REST_S, obstacle=error.reason)
-        rest_s = max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at))
+                return Increment(rest_s=_rest_after(began_at), obstacle=error.reason)
+        rest_s = _rest_after(began_at)
         write_whole(file, msgspec.json.encode(replace(state, checked_at=now_ms(), rest_s=rest_s)))
-    return Increment(protected_until=now, rest_s=rest_s)
+    return Increment(protected_until=now, rest_s=rest_s, sequence=state.sequence)
+
+
+def _rest_after(began_at: float) -> float:
+    return max(EVERY_S, _REST_FACTOR * (time.monotonic() - began_at))
 
 
 def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State, work: Path) -> _State:

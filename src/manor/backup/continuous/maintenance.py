@@ -10,7 +10,7 @@ from typing import Final
 from manor.backup.continuous import increments, retention, second_copy
 from manor.backup.continuous.model import BASE, Listing
 from manor.backup.continuous.repository import list_continuous
-from manor.backup.continuous.streamer import CATCH_UP_FILE, SPOOLS
+from manor.backup.continuous.streamer import CATCH_UP_FILE, NEW_BASE_FILE, SPOOLS
 from manor.backup.leader_contact import is_cut_off
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree
@@ -55,6 +55,9 @@ def _by_identity(listing: Listing, cluster: str) -> dict[tuple[str, str], tuple[
     for piece in listing.pieces:
         if (stream := piece.stream).cluster == cluster:
             part_of(stream.volume, stream.volume_id, stream.generation, stream.node).pieces.append(piece)
+    for settings in listing.settings:
+        if (stream := settings.stream).cluster == cluster:
+            part_of(stream.volume, stream.volume_id, stream.generation, stream.node).settings.append(settings)
     for snapshot in (*listing.bases, *listing.increments):
         if snapshot.cluster == cluster:
             part = part_of(snapshot.volume, snapshot.volume_id, snapshot.generation, snapshot.node)
@@ -81,6 +84,12 @@ def upload_wal(node: Node, project: str) -> None:
     deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
     while any(request.exists() for request in requests) and time.monotonic() < deadline:
         time.sleep(0.1)
+
+
+def request_base(node: Node, key: str) -> None:
+    """Have a volume's stream take a new base, if it has one."""
+    if any(node.directory_of(key).glob(f"{SPOOLS}/*")):
+        (node.directory_of(key) / NEW_BASE_FILE).touch()
 
 
 def catch_up(node: Node, project: str) -> list[str]:

@@ -12,6 +12,10 @@ from manor.backup.model import BackupSnapshot
 BASE: Final = "base"  # the method of a base
 
 
+def segment_name(timeline: int, position: int, segment_bytes: int) -> str:
+    return f"{timeline:08X}{position >> 32:08X}{position % (1 << 32) // segment_bytes:08X}"
+
+
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """An unbroken run of the WAL of one copy of a database. Any doubt about that begins a new stream."""
 
@@ -32,7 +36,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
         return position - position % self.segment_bytes
 
     def segment_name(self, position: int) -> str:
-        return f"{self.timeline:08X}{position >> 32:08X}{position % (1 << 32) // self.segment_bytes:08X}"
+        return segment_name(self.timeline, position, self.segment_bytes)
 
     def position_of(self, name: str) -> int:
         return (int(name[8:16], 16) << 32) + int(name[16:24], 16) * self.segment_bytes
@@ -56,12 +60,22 @@ class Piece(msgspec.Struct, frozen=True, kw_only=True):
     end: int
     until: int = 0  # by `end`, the stream has all that the server had written at this time
     bases: tuple[Base, ...] = ()  # the stream's recent ones
+    settings_at: int = 0  # the time of its last `Settings`
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a stream's database that its WAL does not carry, as they were from a time on."""
+
+    id: str = ""  # of its snapshot
+    stream: Stream
+    time: int
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
     pieces: list[Piece] = []
     bases: list[BackupSnapshot] = []
     increments: list[BackupSnapshot] = []
+    settings: list[Settings] = []
 
     def streams(self) -> dict[str, list[Piece]]:
         """Return the pieces of each stream, by its id."""
@@ -75,11 +89,17 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
         known = sorted({base for piece in pieces for base in piece.bases}, key=lambda base: (base.end, base.time))
         return [(base, snapshot) for base in known for snapshot in self.bases if snapshot.id.startswith(base.id)]
 
+    def settings_after(self, base: BackupSnapshot, stream: Stream) -> list[Settings]:
+        """Return the changes to a stream's settings that one of its bases may lack, oldest first."""
+        later = (one for one in self.settings if one.stream.id == stream.id and one.time >= base.time)
+        return sorted(later, key=lambda one: one.time)
+
     def of_volume(self, key: str) -> Listing:
         return Listing(
             pieces=[piece for piece in self.pieces if piece.stream.volume == key],
             bases=[snapshot for snapshot in self.bases if snapshot.volume == key],
             increments=[snapshot for snapshot in self.increments if snapshot.volume == key],
+            settings=[settings for settings in self.settings if settings.stream.volume == key],
         )
 
     def last_timeline(self, *keys: str) -> int:

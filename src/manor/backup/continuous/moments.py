@@ -49,19 +49,23 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
         usable = [reach for reach in _usable_bases(listing, pieces) if at is None or reach.base.time <= at]
         if usable:
             best = max(usable, key=lambda reach: (reach.until if at is None else min(reach.until, at), reach.base.end))
-            found.append(_as_backup(pieces[0].stream, best, at))
+            found.append(_as_backup(listing, pieces[0].stream, best, at))
     return found
 
 
-def _as_backup(stream: Stream, reach: _Reach, at: int | None) -> BackupSnapshot:
+def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) -> BackupSnapshot:
     """Return a base with its replay, which ends where it is planned, whatever is uploaded afterwards."""
+    moment = None if at is None or at == END_OF_TIME_MS else min(at, reach.latest)
+    changes = listing.settings_after(reach.snapshot, stream)
+    settings = [one.id for one in changes if moment is None or one.time <= moment]
     replay = Replay(
         stream=stream.id,
         redo=reach.base.redo,
         consistent=reach.base.end,
         base_time=reach.snapshot.time,
-        moment=None if at is None or at == END_OF_TIME_MS else min(at, reach.latest),
+        moment=moment,
         end=reach.end,
+        settings=settings[-1] if settings else "",
     )
     return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
 
@@ -72,7 +76,7 @@ def with_all_wal(planned: BackupSnapshot, listing: Listing) -> BackupSnapshot:
     pieces = listing.streams().get(planned.replay.stream, [])
     for reach in _usable_bases(listing, pieces):
         if reach.snapshot.id == planned.id and reach.end > planned.replay.end:
-            longer = _as_backup(pieces[0].stream, reach, None)
+            longer = _as_backup(listing, pieces[0].stream, reach, None)
             return replace(planned, time=longer.time, replay=longer.replay)
     return planned
 
@@ -98,7 +102,7 @@ def before_departures(
         departure = _departure(stream, [*seen[stream.volume, stream.cluster], *arrivals.get(stream.volume, ())])
         went_on = departure is not None and any(piece.until >= departure for piece in pieces)
         if departure is not None and went_on and (at is None or departure <= at):
-            yield from candidates(Listing(pieces=pieces, bases=listing.bases), departure - 1)
+            yield from candidates(replace(listing, pieces=pieces, increments=[]), departure - 1)
 
 
 def _seen_arrivals(listing: Listing) -> defaultdict[tuple[str, str], set[Arrival]]:
@@ -118,6 +122,15 @@ def _departure(stream: Stream, arrivals: Iterable[Arrival]) -> int | None:
 def reaches_position(listing: Listing, pieces: Sequence[Piece], position: int) -> bool:
     """Return whether a stream leads from one of its bases to a position in the WAL."""
     return any(reach.end >= position for reach in _usable_bases(listing, pieces))
+
+
+def can_restore(listing: Listing, piece: Piece) -> bool:
+    """Return whether a base leads to the end of a piece, with the settings of then."""
+    for reach in _usable_bases(listing, listing.streams().get(piece.stream.id, [])):
+        times = [settings.time for settings in listing.settings_after(reach.snapshot, piece.stream)]
+        if reach.end >= piece.end and (piece.settings_at < reach.snapshot.time or piece.settings_at in times):
+            return True
+    return False
 
 
 def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]:

@@ -33,9 +33,19 @@ def find_server(target: Target) -> PostgresServer | None:
             continue
         for process in running_servers(container):
             directory = process.directory_below(target.path) if process.engine.name == POSTGRES.name else None
-            if directory is not None and (control := wal_files.read_control(target.path, directory)).is_in_production:
+            if directory is None or _is_single_user(target, directory):
+                continue
+            if (control := wal_files.read_control(target.path, directory)).is_in_production:
                 return PostgresServer(container, directory, control)
     return None
+
+
+def _is_single_user(target: Target, directory: str) -> bool:
+    """Return whether the server takes no connections at all, as in `initdb`. It then writes its PID with a minus."""
+    try:
+        return wal_files.read_small_file(target.path, f"{directory}/postmaster.pid").startswith(b"-")
+    except FileNotFoundError:
+        return False
 
 
 def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
@@ -52,6 +62,8 @@ def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
     if (other := dumps.file_beside(target.path, server.directory)) is not None:
         remedy = "delete that if it is unused, or give the database a volume of its own"
         raise CannotStream(f"the volume also has {other!r}; {remedy}")
+    if wal_files.written_timeline(target.path, server.directory) > server.control.timeline:
+        raise CannotStream("PostgreSQL has had no checkpoint since its promotion; wait, or run `CHECKPOINT`")
     if (sizes := wal_files.read_sizes(target.path, server.directory, server.control)) is None:
         raise CannotStream("manor cannot read the WAL of this version of PostgreSQL; upgrade manor")
     return sizes
@@ -60,5 +72,8 @@ def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
 def describe_refusal(status: int, errors: str) -> str:
     if status in (UNAVAILABLE, NO_SHELL):
         return "the image lacks `pg_receivewal` or a shell; add them, as the official images do"
-    remedy = "it needs `wal_level` above minimal, a free WAL sender, and `local replication` in pg_hba.conf"
+    remedy = (
+        "it needs the line `local replication all md5` in pg_hba.conf, which Supabase's and Bitnami's images lack,"
+        " `wal_level` above minimal, and a free WAL sender; see `Continuous backups` in the reference"
+    )
     return f"PostgreSQL refuses `pg_receivewal` ({errors}); {remedy}"

@@ -40,6 +40,7 @@ class Receiver:
         self._errors = b""
         self._progress = self._position, time.monotonic()
         self.has_received = False
+        self.has_backlog = False  # `collect` has left some for its next call
         remove_tree(self._inbox)
         self._inbox.mkdir()
         self._inbox.chmod(0o777)
@@ -86,6 +87,7 @@ class Receiver:
             is_complete = os.path.lexists(self._inbox / name)
             with contextlib.suppress(FileNotFoundError):  # it is yet to be created, or has just been renamed
                 self._copy(name if is_complete else f"{name}{_PARTIAL}", is_complete=is_complete)
+            self.has_backlog = is_complete
             if not is_complete:
                 return
 

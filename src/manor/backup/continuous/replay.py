@@ -72,12 +72,12 @@ def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     _keep_only(directory, stream, replay.redo, cut.position)
     # The stream's very last record may have been read in the middle of a write.
     position = cut.position if cut.position < end else cut.last_record
-    return FetchedWal(directory, stream, Recovery(directory=stream.directory, position=position))
+    return FetchedWal(directory, stream, Recovery(directory=stream.directory, position=position, end=cut.position))
 
 
 def _keep_only(directory: Path, stream: Stream, first: int, end: int) -> None:
     """Delete the segments outside two positions, and fill the last one with zeros from `end` on."""
-    for segment in directory.iterdir():
+    for segment in [file for file in directory.iterdir() if wal_files.SEGMENT_NAME.fullmatch(file.name)]:
         start = stream.position_of(segment.name)
         if stream.segment_start(first) <= start < end:
             os.truncate(segment, min(end - start, segment.stat().st_size))
@@ -87,14 +87,14 @@ def _keep_only(directory: Path, stream: Stream, first: int, end: int) -> None:
 
 
 def _add_piece(restic: Restic, piece: Piece, directory: Path, scratch: Path) -> None:
-    """Download a piece. Of two copies of a segment, the longer one contains the other."""
+    """Download a piece with its history files. Of two copies of a segment, the longer one contains the other."""
     restic.run(["restore", "--no-lock", f"--target={scratch}", "--", piece.id], within_s=TRANSFER_WITHIN_S)
-    for segment in (scratch / WAL_DIRECTORY).iterdir():
-        status = segment.lstat()
-        known = directory / segment.name
-        is_segment = wal_files.SEGMENT_NAME.fullmatch(segment.name) and stat.S_ISREG(status.st_mode)
-        if is_segment and (not known.exists() or known.stat().st_size < status.st_size):
-            segment.rename(known)
+    for file in (scratch / WAL_DIRECTORY).iterdir():
+        status = file.lstat()
+        known = directory / file.name
+        is_wal = wal_files.SEGMENT_NAME.fullmatch(file.name) or wal_files.HISTORY_NAME.fullmatch(file.name)
+        if is_wal and stat.S_ISREG(status.st_mode) and (not known.exists() or known.stat().st_size < status.st_size):
+            file.rename(known)
     remove_tree(scratch)
 
 

@@ -19,14 +19,16 @@ def expired(listing: Listing, *, now: int, window_ms: int, keeps_last: bool) -> 
     streams = sorted(listing.streams().values(), key=_stream_order)
     usable = [pieces for pieces in streams if listing.bases_of(pieces)]
     # A stream may yet report a base that was just taken.
-    kept = {base.id for base in listing.bases if base.time > max(horizon, now - 24 * _HOUR_MS)}
+    recent = max(horizon, now - 24 * _HOUR_MS)
+    kept = {base.id for base in listing.bases if base.time > recent}
+    kept |= {settings.id for settings in listing.settings if settings.time > recent}
     for pieces in streams:
         is_last = keeps_last and bool(usable) and pieces is usable[-1]
         if is_last or max(piece.until for piece in pieces) > horizon:
             kept.update(_needed_of_stream(listing, pieces, horizon, now))
     kept.update(_needed_increments(listing.increments, horizon, now, keeps_last=keeps_last))
-    snapshots = (*listing.bases, *listing.increments)
-    return {*(piece.id for piece in listing.pieces), *(snapshot.id for snapshot in snapshots)} - kept
+    kinds = (listing.pieces, listing.bases, listing.increments, listing.settings)
+    return {snapshot.id for snapshots in kinds for snapshot in snapshots} - kept
 
 
 def _stream_order(pieces: Sequence[Piece]) -> tuple[int, int]:
@@ -36,7 +38,9 @@ def _stream_order(pieces: Sequence[Piece]) -> tuple[int, int]:
 def _needed_of_stream(listing: Listing, pieces: Sequence[Piece], horizon: int, now: int) -> Iterator[str]:
     bases = listing.bases_of(pieces)
     first = max((index for index, (base, _) in enumerate(bases) if base.time <= horizon), default=0)
-    yield from (snapshot.id for _, snapshot in bases[first:])
+    for _, snapshot in bases[first:]:
+        yield snapshot.id
+        yield from (settings.id for settings in listing.settings_after(snapshot, pieces[0].stream))
     yield from (piece.id for piece in pieces if piece.until > now - _SUPERSEDED_KEPT_MS)
     starts = [base.redo for base, _ in bases[first:]] or [min(piece.start for piece in pieces)]
     settled = [piece for piece in pieces if piece.until <= now - _SUPERSEDED_KEPT_MS]

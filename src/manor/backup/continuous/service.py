@@ -36,6 +36,7 @@ _RETRY_AFTER_S: Final = 60.0
 _BUSY_RETRY_AFTER_S: Final = 10.0
 _MAINTAIN_EVERY_S: Final = 3600.0
 _STABLE_AFTER_S: Final = 120.0  # a process that always crashes does not get this old
+_LOST: Final = "the repository has lost a part of it, so it begins again; look for a rule that deletes old files"
 
 
 @dataclass(slots=True)
@@ -46,6 +47,7 @@ class _Volume:
     job: Job[Increment] = field(default_factory=lambda: Job(Outcome[Increment]))
     increment: Increment | None = None  # None: it has not been looked at
     increment_failure: BackupFailure | None = None
+    is_increment_lost: bool = False
     error: BackupFailure | None = None
     published: Continuity | None = None
     published_at: float = 0.0
@@ -82,7 +84,7 @@ class Service:
             with logging_errors(key):
                 self._follow_files(key, volume)
                 if volume.pin is not None:
-                    progress[key] = _progress(volume, volume.pin)
+                    progress[key] = self._check_progress(key, volume, volume.pin)
                 self._publish(key, volume, progress.get(key))
                 self._publish_wait(key, volume)
             if volume.pin is None and volume.streamer.is_idle:
@@ -137,11 +139,26 @@ class Service:
         if previous is None or volume.target is None or previous.daemons() != volume.target.daemons():
             volume.streamer.look_again()
 
+    def _check_progress(self, key: str, volume: _Volume, pin: VolumePin) -> Progress:
+        """Return how far a volume is, after replacing what the repository has turned out to lack."""
+        progress = _progress(volume, pin)
+        if not self._summary.take_loss(key, progress):
+            return progress
+        if progress.continuity.is_wal:
+            volume.streamer.start_over(_LOST)
+        else:
+            volume.increment = None
+            volume.increment_failure = BackupFailure(cause="other", text=_LOST)
+            volume.is_increment_lost = True
+            volume.job.wait_for(0)
+        return _progress(volume, pin)
+
     def _follow_files(self, key: str, volume: _Volume) -> None:
         if (outcome := volume.job.collect()) is not None:
             if outcome.result is not None:
                 volume.increment = outcome.result
-                volume.increment_failure = None
+                volume.increment_failure = _failure_of_obstacle(outcome.result, volume.target)
+                volume.is_increment_lost &= outcome.result.protected_until is None
                 volume.job.wait_for(outcome.result.rest_s)
             elif outcome.failure is not None:
                 volume.increment_failure = outcome.failure
@@ -150,13 +167,14 @@ class Service:
         if is_wanted and volume.job.is_due and not any(other.job.is_running for other in self._volumes.values()):
             volume.job.wait_for(_BUSY_RETRY_AFTER_S)
             if not is_being_replaced(self._node, key):
-                is_streamable = not volume.streamer.obstacle
-                volume.job.start(partial(increments.back_up_changes, self._node, key, is_streamable=is_streamable))
+                back_up = partial(increments.back_up_changes, self._node, key, is_lost=volume.is_increment_lost)
+                volume.job.start(partial(back_up, is_streamable=not volume.streamer.obstacle))
 
     def _publish(self, key: str, volume: _Volume, progress: Progress | None) -> None:
         continuity = None
         if progress is not None:
-            continuity = replace(progress.continuity, spans=self._summary.spans_of(key, progress))
+            failure = progress.continuity.failure or self._summary.failure
+            continuity = replace(progress.continuity, spans=self._summary.spans_of(key, progress), failure=failure)
         timeless = [
             one and replace(one, protected_until=one.protected_until and 1) for one in (continuity, volume.published)
         ]
@@ -202,6 +220,14 @@ class Service:
             self._maintained_at = now
 
 
+def _failure_of_obstacle(increment: Increment, target: Target | None) -> BackupFailure | None:
+    """Return why a volume has got no increment, unless its dump command says that scheduled backups suffice."""
+    if not increment.obstacle or (target is not None and target.backup_command is not None):
+        return None
+    remedy = "it is tried again; if scheduled backups suffice, give the volume a dump `command` in `x-manor.backup`"
+    return BackupFailure(cause="method", text=f"{increment.obstacle}; {remedy}")
+
+
 def _lacks_upload(volume: _Volume) -> bool:
     """Return whether a volume has something to store, and this process has stored nothing of it."""
     if volume.pin is None or _describe(volume).protected_until is not None:
@@ -214,7 +240,9 @@ def _lacks_upload(volume: _Volume) -> bool:
 
 def _progress(volume: _Volume, pin: VolumePin) -> Progress:
     continuity = _describe(volume)
-    return Progress(volume.streamer.stream_id if continuity.is_wal else pin.id, continuity)
+    if continuity.is_wal:
+        return Progress(volume.streamer.stream_id, continuity, volume.streamer.stored)
+    return Progress(pin.id, continuity, (volume.increment or Increment()).sequence or None)
 
 
 def _describe(volume: _Volume) -> Continuity:

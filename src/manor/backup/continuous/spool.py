@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
@@ -11,6 +12,8 @@ from msgspec.structs import replace
 
 from manor.backup.continuous.model import Piece, Stream
 from manor.backup.continuous.repository import WAL_DIRECTORY
+from manor.backup.continuous.unlogged_files import UnloggedFiles
+from manor.backup.continuous.wal_files import SEGMENT_NAME
 from manor.kernel.files import remove_tree, sync_directory, write_whole
 from manor.kernel.process import boot_id
 
@@ -25,6 +28,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     piece: Piece  # as far as it is flushed
     inode: int
     boot_id: str
+    unlogged: UnloggedFiles | None = None
 
 
 class Spool:
@@ -33,12 +37,15 @@ class Spool:
     Attributes:
         piece: describes the present content.
         inode: that of the volume's top directory, which a restore or load replaces.
+        unlogged: the files that WAL does not carry, as a base or the saved settings have them; None if unknown.
     """
 
     def __init__(self, directory: Path, piece: Piece, inode: int) -> None:
         self.directory = directory
         self.piece = piece
         self.inode = inode
+        self.unlogged: UnloggedFiles | None = None
+        self._flushed: _State | None = None
 
     @classmethod
     def create(cls, parent: Path, stream: Stream, start: int, inode: int) -> Spool:
@@ -56,8 +63,9 @@ class Spool:
             remove_tree(directory)
             return None
         spool = cls(directory, state.piece, state.inode)
+        spool.unlogged = state.unlogged
         if state.boot_id != boot_id():
-            spool._drop_unflushed()
+            spool.cut_back(state.piece)
         if segments := spool._segments():
             first = spool.stream.position_of(segments[0].name)
             end = spool.stream.position_of(segments[-1].name) + segments[-1].stat().st_size
@@ -67,6 +75,19 @@ class Spool:
     @property
     def stream(self) -> Stream:
         return self.piece.stream
+
+    @property
+    def settings_directory(self) -> Path:
+        return self.directory / "settings"
+
+    def unsent_settings(self) -> dict[int, Path]:
+        """Return the saved settings by their times, oldest first."""
+        return dict(sorted((int(path.name), path) for path in self.settings_directory.glob("[0-9]*")))
+
+    def add_histories(self, histories: Mapping[str, bytes]) -> None:
+        for name, content in histories.items():
+            if not (file := self.directory / WAL_DIRECTORY / name).exists():
+                write_whole(file, content, mode=0o600, durable=True)
 
     def size(self) -> int:
         return sum(segment.stat().st_size for segment in self._segments())
@@ -89,12 +110,20 @@ class Spool:
 
     def flush(self, piece: Piece) -> None:
         """Make the content up to the end of `piece` survive a power loss."""
+        first = self._file(0 if self._flushed is None else self._flushed.piece.end)
         for segment in self._segments():
-            with segment.open("rb") as file:
-                os.fsync(file.fileno())
+            if segment >= first:
+                with segment.open("rb") as file:
+                    os.fsync(file.fileno())
         sync_directory(self.directory / WAL_DIRECTORY)
-        state = _State(piece=piece, inode=self.inode, boot_id=boot_id())
+        state = _State(piece=piece, inode=self.inode, boot_id=boot_id(), unlogged=self.unlogged)
         write_whole(self.directory / _STATE_FILE, msgspec.json.encode(state), mode=0o600, durable=True)
+        self._flushed = state
+
+    def flush_changes(self) -> None:
+        """Flush unless only time has passed."""
+        if self._flushed is None or replace(self._flushed.piece, until=self.piece.until) != self.piece:
+            self.flush(self.piece)
 
     def drop_before(self, position: int) -> None:
         """Delete the segments before that of a position."""
@@ -108,7 +137,9 @@ class Spool:
         (self.directory / _STATE_FILE).unlink(missing_ok=True)
         remove_tree(self.directory)
 
-    def _drop_unflushed(self) -> None:
+    def cut_back(self, piece: Piece) -> None:
+        """Delete what was added since the spool was this piece."""
+        self.piece = piece
         last = self._file(self.piece.end)
         for segment in self._segments():
             if segment > last:
@@ -120,4 +151,5 @@ class Spool:
         return self.directory / WAL_DIRECTORY / self.stream.segment_name(position)
 
     def _segments(self) -> list[Path]:
-        return sorted((self.directory / WAL_DIRECTORY).iterdir())
+        wal = self.directory / WAL_DIRECTORY
+        return [wal / name for name in sorted(os.listdir(wal)) if SEGMENT_NAME.fullmatch(name)]

@@ -6,6 +6,7 @@ stream begins with a new base. How far the stream is complete is observed in the
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import shutil
 import time
@@ -17,14 +18,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.backup.continuous import wal_files
+from manor.backup.continuous import unlogged_files, wal_files
 from manor.backup.continuous.base import take_base
 from manor.backup.continuous.jobs import Job, Outcome
-from manor.backup.continuous.model import Base, Stream
+from manor.backup.continuous.model import Base, Piece, Stream
 from manor.backup.continuous.postgres_server import CannotStream, PostgresServer, describe_refusal, find_server, inspect
 from manor.backup.continuous.receiver import Receiver
 from manor.backup.continuous.second_copy import Sender
 from manor.backup.continuous.spool import Diverged, Spool
+from manor.backup.continuous.stream_checks import follow_unlogged_files, is_of_copy
 from manor.backup.continuous.uploader import Uploader
 from manor.backup.drill_lock import find_request
 from manor.backup.model import Target, has_passed
@@ -36,11 +38,11 @@ from manor.volumes.pin import VolumePin
 
 SPOOLS: Final = "streams"  # in a volume's private directory
 CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the repository is up to date, and this is gone
+NEW_BASE_FILE: Final = "new-base"  # likewise: `manor backup now` asks for one
 _BASE_EVERY_MS: Final = 86_400_000
 _FREE_BYTES_MIN: Final = 512 << 20
 _LOOK_EVERY_MAX_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
-_REFUSALS_MAX: Final = 3  # of a stream that has never worked
 _REFUSED_MAX_S: Final = 30.0
 _STALLED_AFTER_S: Final = 30.0
 _CAUGHT_UP_WITHIN_S: Final = 5.0
@@ -72,7 +74,7 @@ class Streamer:
         self._server_ends: deque[tuple[int, int]] = deque(maxlen=600)  # times and positions not yet received
         self._look_at = 0.0
         self._look_every_s = 1.0
-        self._refusals: list[float] = []
+        self._refused_since: float | None = None
         self._catch_up: tuple[int, float] | None = None
         if self._ended and self._ended[-1].spool.stream.repository == node.config().repository_identity:
             self._adopt(self._ended.pop())
@@ -102,6 +104,17 @@ class Streamer:
     def second_node(self) -> str:
         return "" if self._sender is None else self._sender.holder
 
+    @property
+    def stored(self) -> Piece | None:
+        """The last uploaded piece of the stream, once the repository should be able to restore its end."""
+        uploaded = None if self._uploader is None else self._uploader.uploaded
+        return uploaded if uploaded is not None and uploaded.bases and uploaded.end >= uploaded.bases[0].end else None
+
+    def start_over(self, cause: str) -> None:
+        """Begin a new stream, because the repository cannot restore this one."""
+        self._end_stream(cause)
+        self.protected_until = None
+
     def look_again(self) -> None:
         """Look for the server soon, because a service may have changed."""
         self._look_at = 0.0
@@ -120,6 +133,7 @@ class Streamer:
         if self._uploader is not None and self._sender is not None:
             self._sender.tick(0 if self._uploader.uploaded is None else self._uploader.uploaded.end)
             self._take_bases(self._uploader)
+            self._uploader.spool.flush_changes()
             self._upload(self._uploader)
         elif self.is_idle:
             (self._directory / CATCH_UP_FILE).unlink(missing_ok=True)
@@ -135,8 +149,10 @@ class Streamer:
         self._base_job.wait_for(0)
         self._server_ends.clear()
         if self._uploader is not None:
-            self._uploader.hurry()
+            self._uploader.finish()
             self._ended.append(self._uploader)
+            with contextlib.suppress(OSError):  # the disk may be full, and the upload follows at once
+                self._uploader.spool.flush(self._uploader.spool.piece)
         self._uploader = self._sender = None
         if cause:
             self._failure = BackupFailure(cause="method", text=cause)
@@ -172,53 +188,58 @@ class Streamer:
     # The receiver.
 
     def _receive(self, spool: Spool, target: Target | None, pin: VolumePin | None) -> None:
-        is_current = target is not None and pin is not None and _is_of_copy(spool, target, pin)
+        is_current = target is not None and pin is not None and is_of_copy(spool, target, pin)
         # While an operation has stopped the services, the volume may pass to its next generation at any moment.
         if is_current and target is not None and pin is not None and not (pin.lock and pin.lock.stopped):
             self._server_ends.append((now_ms(), wal_files.server_end(target.path, spool.stream, spool.piece.end)))
         ending = None if self._receiver is None else self._receiver.ending()
+        before = spool.piece
         try:
             if self._receiver is not None:
                 self._receiver.collect()
         except Diverged:
             return self._end_stream("the database has continued from an earlier state")
+        if is_current and target is not None and not follow_unlogged_files(spool, target):
+            spool.cut_back(before)  # the server logs a new tablespace after it has made the link
+            return self._end_stream()
         while self._server_ends and self._server_ends[0][1] <= spool.piece.end:
             spool.piece = replace(spool.piece, until=self._server_ends.popleft()[0])
         if not is_current:
             return self._end_stream()
         if self._receiver is not None and self._receiver.has_received:
-            self._refusals.clear()
+            self._refused_since = None
             self.obstacle = ""
+        if self._receiver is not None and self._receiver.has_backlog:  # it has received that, even if it has ended
+            return None
         if ending is not None:
             self._disconnect()
             self.look_again()
-            self._note_ending(spool, ending.status, ending.errors)
+            self._note_ending(ending.status, ending.errors)
         elif self._receiver is not None and self._receiver.is_stalled(bool(self._server_ends), _STALLED_AFTER_S):
             self._disconnect()
         return None
 
-    def _note_ending(self, spool: Spool, status: int, errors: str) -> None:
+    def _note_ending(self, status: int, errors: str) -> None:
         """Give up on a server that goes on refusing the receiver."""
         if status <= 0:
             return
-        self._refusals.append(time.monotonic())
-        has_worked = spool.piece.end > spool.piece.start
-        is_lasting = self._refusals[-1] - self._refusals[0] > _REFUSED_MAX_S or not has_worked
-        if status in (UNAVAILABLE, NO_SHELL) or (len(self._refusals) >= _REFUSALS_MAX and is_lasting):
+        self._refused_since = self._refused_since or time.monotonic()
+        is_lasting = bool(self.obstacle) or time.monotonic() - self._refused_since > _REFUSED_MAX_S
+        if status in (UNAVAILABLE, NO_SHELL) or is_lasting:
             self._give_up(describe_refusal(status, errors))
 
     def _give_up(self, obstacle: str) -> None:
         self._end_stream()
-        self._refusals.clear()
+        self._refused_since = None
         self._failure = None
         self.obstacle = obstacle
-        self._look_at = time.monotonic() + 10 * _RETRY_AFTER_S
+        self._look_at = time.monotonic() + 2 * _RETRY_AFTER_S
 
     def _connect(self, target: Target, pin: VolumePin) -> None:
         self.is_server_absent = False
         if (server := find_server(target)) is None:
             self.is_server_absent = True
-            self._refusals.clear()
+            self._refused_since = None
             return
         try:
             if self._uploader is not None:
@@ -228,6 +249,7 @@ class Streamer:
         except CannotStream as error:
             self._give_up(str(error))
         if self._uploader is not None:
+            self._uploader.spool.add_histories(wal_files.read_histories(target.path, server.directory))
             self._receiver = Receiver(target, server.container, self._uploader.spool)
 
     def _require_continuity(self, spool: Spool, target: Target, server: PostgresServer) -> None:
@@ -241,6 +263,8 @@ class Streamer:
             self._end_stream()
         elif control.redo > spool.piece.end and not wal_files.has_segment(target.path, stream, spool.piece.end):
             self._end_stream("PostgreSQL has deleted WAL before it was received")
+        else:
+            inspect(target, server)  # it may have been started with other settings
 
     def _begin_stream(self, target: Target, pin: VolumePin, server: PostgresServer) -> None:
         if shutil.disk_usage(self._directory).free < 2 * _FREE_BYTES_MIN:
@@ -262,24 +286,27 @@ class Streamer:
         )
         start = stream.segment_start(server.control.redo)
         spool = Spool.create(self._directory / SPOOLS, stream, start, target.path.stat().st_ino)
+        spool.unlogged = unlogged_files.survey(target.path, server.directory)
         return self._adopt(Uploader(self._node, spool))
 
     # The repository.
 
     def _take_bases(self, uploader: Uploader) -> None:
         spool = uploader.spool
+        request = self._directory / NEW_BASE_FILE
         if (outcome := self._base_job.collect()) is not None:
             self._base_job.wait_for(2.0 if outcome.failure is None else _RETRY_AFTER_S)
             self._failure = outcome.failure or self._failure
             if outcome.result is not None:
                 self._failure = None
+                request.unlink(missing_ok=True)
                 spool.piece = replace(spool.piece, bases=self._recent_bases(spool.piece.bases, outcome.result))
         if self._base_job.is_running and find_request(self._node, self._key) is not None:  # a restore waits
             self._base_job.cancel()
         last = spool.piece.bases[-1] if spool.piece.bases else None
         is_due = last is None or (has_passed(_BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
         is_receiving = self._receiver is not None and self._receiver.has_received
-        if is_due and is_receiving and self._base_job.is_due:
+        if (is_due or request.exists()) and is_receiving and self._base_job.is_due:
             self._base_job.wait_for(2.0)
             if not is_being_replaced(self._node, self._key):
                 self._base_job.start(partial(take_base, self._node, spool.stream))
@@ -294,9 +321,8 @@ class Streamer:
         piece = uploader.spool.piece
         uploader.collect()
         uploader.start_if_due(is_forced=self._is_catching_up(uploader))
-        uploaded = uploader.uploaded
-        if uploaded is not None and uploaded.bases and uploaded.end >= uploaded.bases[0].end:
-            self.protected_until = piece.until if uploader.is_complete else uploaded.until
+        if (stored := self.stored) is not None:
+            self.protected_until = piece.until if uploader.is_complete else stored.until
 
     def _is_catching_up(self, uploader: Uploader) -> bool:
         """Return whether a restore waits for an upload of the stream as it is now, and end its request after that."""
@@ -319,18 +345,6 @@ class Streamer:
 
     def close(self) -> None:
         self._disconnect()
-
-
-def _is_of_copy(spool: Spool, target: Target, pin: VolumePin) -> bool:
-    """Return whether the volume still has the content that a spool's WAL belongs to."""
-    stream = spool.stream
-    try:
-        control = wal_files.read_control(target.path, stream.directory)
-        inode = target.path.stat().st_ino
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    found = pin.id, pin.generation, inode, str(control.system_id)
-    return found == (stream.volume_id, stream.generation, spool.inode, stream.system_id)
 
 
 def _modified_at(directory: Path) -> float:

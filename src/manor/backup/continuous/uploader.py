@@ -6,17 +6,20 @@ are deleted about once an hour, which leaves about one lasting piece for each ho
 
 from __future__ import annotations
 
-import contextlib
 import os
 import time
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.backup.continuous.jobs import Job, Outcome
-from manor.backup.continuous.model import Piece
-from manor.backup.continuous.repository import store_piece
+from manor.backup.continuous.model import Piece, Settings
+from manor.backup.continuous.repository import store_piece, store_settings
 from manor.backup.continuous.spool import Spool
 from manor.backup.node import Node
+from manor.kernel.files import remove_tree
+from manor.lithos.instance.own_ids import closing_fd
 from manor.model.backup_status import BackupFailure
 
 UPLOAD_EVERY_S: Final = 45.0  # with the time of an upload, that is at least once a minute
@@ -39,13 +42,21 @@ class Uploader:
         self._node = node
         self._job = Job(Outcome[Piece])
         self._dropped_at = time.monotonic()
+        self._has_ended = False
 
     @property
     def is_complete(self) -> bool:
         """Whether the repository has all of the spool that is of use. Without a base, none is."""
         piece = self.spool.piece
-        uploaded = self.uploaded
-        return not piece.bases or (uploaded is not None and (uploaded.end, uploaded.bases) == (piece.end, piece.bases))
+        if self.uploaded is None:
+            return not piece.bases
+        until = self.uploaded.until if self._has_ended else piece.until
+        return not piece.bases or replace(self.uploaded, start=piece.start, until=until) == piece
+
+    def finish(self) -> None:
+        """Upload the rest at once, with the time up to which the stream has lasted."""
+        self._has_ended = True
+        self.hurry()
 
     def hurry(self) -> None:
         if self.failure is None:
@@ -62,7 +73,8 @@ class Uploader:
         """Start an upload. `is_forced`: at once, and also without new WAL, to record the time."""
         piece = self.spool.piece
         has_new_base = bool(piece.bases) and (self.uploaded is None or self.uploaded.bases != piece.bases)
-        if not self._job.is_running and (is_forced or (has_new_base and piece.end >= piece.bases[-1].end)):
+        is_urgent = is_forced or self._has_ended or (has_new_base and piece.end >= piece.bases[-1].end)
+        if is_urgent and not self._job.is_running:
             self.hurry()
         # WAL also goes up during a first base, or that of a large database could fill the spool.
         is_large = piece.end - piece.start > _KEPT_BYTES + piece.stream.segment_bytes
@@ -81,9 +93,12 @@ class Uploader:
 
 
 def _upload(node: Node, spool: Spool, piece: Piece) -> Piece:
-    spool.flush(piece)
-    with contextlib.ExitStack() as opened:
-        directory = os.open(spool.directory, os.O_RDONLY | os.O_DIRECTORY)
-        opened.callback(os.close, directory)
-        store_piece(node.restic(), piece, directory)
+    for since, directory in spool.unsent_settings().items():
+        with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as descriptor:
+            store_settings(node.restic(), Settings(stream=piece.stream, time=since), descriptor)
+        sent = directory.with_name("sent")
+        remove_tree(sent)
+        directory.rename(sent)  # deleting it could leave a part, to be sent again
+    with closing_fd(os.open(spool.directory, os.O_RDONLY | os.O_DIRECTORY)) as descriptor:
+        store_piece(node.restic(), piece, descriptor)
     return piece

@@ -22,13 +22,18 @@ from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.own_ids import closing_fd
 
 SEGMENT_NAME: Final = re.compile("[0-9A-F]{24}")
+HISTORY_NAME: Final = re.compile(r"[0-9A-F]{8}\.history")
 PAGE_HEADER: Final = struct.Struct("<2xH4xQ8x")  # flags, and the page's own position
+SMALL_FILE_BYTES: Final = 1 << 20
 LONG_PAGE_HEADER_BYTES: Final = 40  # of a segment's first page
 _SEGMENT_HEADER: Final = struct.Struct("<24xQII")  # system id, and the sizes of a segment and a page
 _CONTROL: Final = struct.Struct("<QI4xi12xQQI4x?")
 _CONTROL_BYTES: Final = 8192
 _OLDEST_CONTROL_VERSION: Final = 1100
 _IN_PRODUCTION: Final = 6
+# Versions add fields before `wal_level`, but not between it and this constant.
+_FLOAT_FORMAT: Final = struct.pack("<d", 1234567.0)
+_WAL_LEVEL_BEFORE_FLOAT_FORMAT: Final = 36
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +56,12 @@ class Control:
     def is_supported(self) -> bool:
         return self.version >= _OLDEST_CONTROL_VERSION
 
+    @property
+    def logs_all_changes(self) -> bool:
+        """Whether `wal_level` is above `minimal`."""
+        offset = self.content.find(_FLOAT_FORMAT) - _WAL_LEVEL_BEFORE_FLOAT_FORMAT
+        return offset > 0 and self.content[offset] > 0
+
 
 @contextlib.contextmanager
 def opened(top: Path, path: str) -> Iterator[int]:
@@ -59,6 +70,18 @@ def opened(top: Path, path: str) -> Iterator[int]:
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             raise FileNotFoundError(f"{path} is no regular file")
         yield descriptor
+
+
+def list_names(top: Path, directory: str) -> list[str]:
+    """Return the sorted names in a directory. Raises OSError."""
+    with closing_fd(open_beneath_no_symlinks(top, directory, os.O_DIRECTORY)) as descriptor:
+        return sorted(os.listdir(descriptor))
+
+
+def read_small_file(top: Path, path: str) -> bytes:
+    """Return up to SMALL_FILE_BYTES of a regular file. Raises OSError."""
+    with opened(top, path) as file:
+        return os.pread(file, SMALL_FILE_BYTES, 0)
 
 
 def read_control(volume: Path, directory: str) -> Control:
@@ -75,15 +98,25 @@ def read_control(volume: Path, directory: str) -> Control:
 
 def read_sizes(volume: Path, directory: str, control: Control) -> tuple[int, int] | None:
     """Return the bytes of a segment and of a page, or None if `pg_wal` has no segment of this database."""
-    with closing_fd(open_beneath_no_symlinks(volume, f"{directory}/pg_wal", os.O_DIRECTORY)) as descriptor:
-        names = sorted(filter(SEGMENT_NAME.fullmatch, os.listdir(descriptor)))
-    for name in names:
+    for name in filter(SEGMENT_NAME.fullmatch, list_names(volume, f"{directory}/pg_wal")):
         with contextlib.suppress(OSError, struct.error), opened(volume, f"{directory}/pg_wal/{name}") as file:
             system_id, segment_bytes, page_bytes = _SEGMENT_HEADER.unpack(os.pread(file, _SEGMENT_HEADER.size, 0))
             is_plausible = 1 << 20 <= segment_bytes <= 1 << 30 and 1 << 10 <= page_bytes <= 1 << 16
             if system_id == control.system_id and is_plausible:
                 return segment_bytes, page_bytes
     return None
+
+
+def read_histories(volume: Path, directory: str) -> dict[str, bytes]:
+    """Return the files that say where each timeline has begun, by name. Raises OSError."""
+    names = filter(HISTORY_NAME.fullmatch, list_names(volume, f"{directory}/pg_wal"))
+    return {name: read_small_file(volume, f"{directory}/pg_wal/{name}") for name in names}
+
+
+def written_timeline(volume: Path, directory: str) -> int:
+    """Return the highest timeline that has a segment. `pg_control` learns of a promotion at the next checkpoint."""
+    names = filter(SEGMENT_NAME.fullmatch, list_names(volume, f"{directory}/pg_wal"))
+    return max((int(name[:8], 16) for name in names), default=0)
 
 
 def written_bytes(file: int, stream: Stream, start: int) -> int:

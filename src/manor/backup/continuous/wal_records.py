@@ -88,9 +88,9 @@ class _Reader:
             previous = start
             is_commit = manager == _TRANSACTIONS and info & 0x70 in _COMMITS
             self.position += -self.position % _ALIGNMENT
-            yield _Record(start, self.position, _commit_time(b"".join(parts)) if is_commit else None)
             if (manager, info & 0xF0) == (_XLOG, _SWITCH):
                 self.position += -self.position % self._stream.segment_bytes
+            yield _Record(start, self.position, _commit_time(b"".join(parts)) if is_commit else None)
 
     def _next_record(self) -> tuple[int, list[memoryview]] | None:
         """Return the position of the next record and its parts, one for each page."""
@@ -138,7 +138,8 @@ def _commit_time(record: bytes) -> int:
     while offset < len(record) and record[offset] in _OTHER_HEADER_BYTES:
         offset += _OTHER_HEADER_BYTES[record[offset]]
     offset += _DATA_HEADER_BYTES.get(record[offset], 0) if offset < len(record) else 0
-    return int.from_bytes(record[offset : offset + 8], "little", signed=True) // 1000 + _EPOCH_MS
+    microseconds = int.from_bytes(record[offset : offset + 8], "little", signed=True)
+    return -(-microseconds // 1000) + _EPOCH_MS  # rounded up, so that a moment gets no later commit
 
 
 def _is_minimal(parameter_change: bytes) -> bool:

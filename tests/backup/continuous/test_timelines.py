@@ -1,0 +1,142 @@
+"""Each restore of a real PostgreSQL begins a timeline, so its own archive and its stream go on working."""
+
+import os
+
+import pytest
+
+from manor.backup import restore, take
+from manor.backup.continuous import replay
+from manor.backup.model import BackupFailed
+from manor.volumes.disk.volume import Volume
+from tests.backup.continuous.streamed import Streamed
+from tests.backup.test_dumps import POSTGRES
+from tests.backup.test_methods import SERVERS, node  # noqa: F401
+from tests.backup.test_node import KEY
+from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+OTHER_VERSIONS = [
+    pytest.param(name, marks=[pytest.mark.backups, pytest.mark.skipif(not SERVERS, reason="no servers")])
+    for name in ("postgres11", "postgres18")
+]
+ARCHIVING = "-c archive_mode=on -c 'archive_command=test ! -f /wal/%f && busybox cp %p /wal/%f'"
+
+
+def timeline(database):
+    return int(database.query("select timeline_id from pg_control_checkpoint()")[0])
+
+
+def write_and_archive(database, number):
+    database.query(f"insert into t values ({number})")
+    [segment] = database.query("select pg_walfile_name(pg_switch_wal())")
+    archive = database.node.target("shop/wal").path
+    statuses = database.node.target(KEY).path / "pg_wal/archive_status"
+    wait_until(lambda: (archive / segment).exists() and not any(statuses.glob("*.ready")), "the archiver")
+    assert database.query("select failed_count from pg_stat_archiver") == ["0"]
+    return sorted(os.listdir(archive))
+
+
+@pytest.mark.parametrize("servers", [None, *OTHER_VERSIONS])
+def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, request, servers):  # noqa: F811
+    database = Streamed(machine, node, request, settings=ARCHIVING, servers=servers)
+    volume = node.target(KEY).path
+    if servers != "postgres11":  # as a recovery by hand leaves it
+        database.query("alter system set recovery_target_time = $$2001-01-01 00:00+00$$")
+    settings = (volume / "postgresql.auto.conf").read_text()
+    files = set(os.listdir(volume))
+    paused = take.back_up(node, KEY)
+    database.start_service()
+    database.wait_until_covered()
+    write_and_archive(database, 1)
+    moment = database.moment()
+    write_and_archive(database, 2)
+    database.wait_until_covered()
+
+    for number, rows in ((2, [0, 1]), (3, [0, 1]), (4, [0])):
+        database.restore_to(moment) if 1 in rows else database.restore_from(paused)
+        assert (timeline(database), database.rows()) == (number, rows)
+        assert (volume / "postgresql.auto.conf").read_text() == settings
+        assert set(os.listdir(volume)) - files <= {"recovery.done"}
+        archived = write_and_archive(database, 10 * number)
+        assert f"{number:08X}.history" in archived
+        fork = (volume / f"pg_wal/{number:08X}.history").read_text().split()[1]
+        first = int(fork.partition("/")[2], 16) >> 20
+        own = [int(name[16:], 16) for name in archived if name.startswith(f"{number:08X}") and len(name) == 24]
+        assert own == list(range(first, own[-1] + 1))
+    database.wait_until_covered()
+
+
+@pytest.mark.parametrize("has_history", [True, False])
+def test_a_promoted_database_is_restored_and_streamed_again(machine, node, request, monkeypatch, has_history):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.restore_from(take.back_up(node, KEY))
+    history = node.target(KEY).path / "pg_wal/00000002.history"
+    original = history.read_text()
+    database.start_service()
+    database.query("insert into t values (1)")
+    database.wait_until_covered()
+    [snapshot] = database.replays()
+    machine.stop()
+    Volume(node.target(KEY).path).remove()
+    if not has_history:  # as in a backup of 1.0.0
+        monkeypatch.setattr(replay.wal_files, "HISTORY_NAME", replay.wal_files.SEGMENT_NAME)
+
+    database.restore_from(snapshot)
+    assert (timeline(database), database.rows()) == (3, [0, 1])
+    assert (history.read_text() == original) == has_history
+    database.wait_until_covered()
+
+
+def test_without_a_deployed_service_the_first_start_recovers(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service()
+    database.wait_until_covered()
+    database.query("insert into t values (1)")
+    moment = database.moment()
+    database.query("insert into t values (2)")
+    database.wait_until_covered()
+    [snapshot] = database.replays(moment)
+    machine.stop()
+    machine.processes({})
+    node.schedule_file.unlink()
+    database.restore_from(snapshot)
+    assert (timeline(database), database.rows()) == (2, [0, 1])
+    assert "restore_command" not in (node.target(KEY).path / "postgresql.auto.conf").read_text()
+
+
+def test_a_database_that_does_not_log_all_changes_recovers_as_after_a_crash(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request, settings="-c wal_level=minimal -c max_wal_senders=0")
+    database.restore_from(take.back_up(node, KEY))
+    assert (timeline(database), database.rows()) == (1, [0])
+
+
+def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machine, node, request):  # noqa: F811
+    tidy = (
+        "echo local all,replication all trust > /hba; echo host all all all trust >> /hba; rm -f pg_hba.conf *.signal"
+    )
+    start = POSTGRES.format(options="--wal-segsize=1").replace("exec gosu", f"{tidy}; exec gosu")
+    variables = "POSTGRES_USER: shop, POSTGRES_PASSWORD_FILE: /data/PG_VERSION"
+    database = Streamed(machine, node, request, start, "-c hba_file=/hba", variables=variables)
+    database.start_service()
+    database.wait_until_covered()
+    database.query("insert into t values (1)")
+    moment = database.moment()
+    database.query("insert into t values (2)")
+    database.wait_until_covered()
+    database.restore_to(moment)
+    assert database.rows() == [0, 1]
+    assert restore.read_notes(node.target(KEY)).logins == "`shop`"
+    assert "hot_standby" not in (node.target(KEY).path / "postgresql.auto.conf").read_text()
+
+
+def test_a_replay_that_writes_outside_the_volume_fails(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request)
+    unaware = "streamer.follow_unlogged_files = lambda *_: True"  # as 1.0.0 was
+    database.start_service(unaware)
+    database.wait_until_covered()
+    database.query("create tablespace fast location $$/wal$$")
+    database.query("alter table t set tablespace fast")
+    database.wait_until_covered()
+    with pytest.raises(BackupFailed, match=r"had the tablespace \d+ in '/wal', which this backup lacks"):
+        restore.stage(node, database.replays()[0], KEY, "transfer")
