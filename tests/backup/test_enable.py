@@ -15,6 +15,7 @@ from manor.backup.protocol import Response
 from manor.cli.data import backup_enable
 from manor.client import changes
 from manor.config.errors import ManorError
+from manor.model.backup_status import BackupFailure
 
 
 @pytest.fixture
@@ -141,3 +142,18 @@ def test_a_repository_on_the_disk_of_a_node_gets_a_warning(enable, warnings, mon
     assert [text.partition(";")[0] for text in warnings] == [
         "the repository is on node1's disk, and would be lost with it"
     ]
+
+
+def test_a_repository_that_cannot_be_written_is_enabled_with_a_warning(enable, warnings, monkeypatch, capsys):
+    response = Response(id="a", is_continuous=True, unwritable=BackupFailure(cause="other", text="cap exceeded"))
+    monkeypatch.setattr(backup_enable, "call", lambda *_: response)
+    assert enable("/srv/backups").location == "/srv/backups"
+    assert warnings == ["you can restore, but not back up yet: cap exceeded"]
+    assert "begin now" not in capsys.readouterr().out
+
+
+def test_a_repository_that_forbids_deletion_gets_a_warning_with_the_remedy(enable, warnings, monkeypatch):
+    monkeypatch.setattr(backup_enable, "call", lambda *_: Response(id="a", is_continuous=True, forbids_deletion=True))
+    enable("/srv/backups")
+    [warning] = warnings
+    assert "forbids deletion" in warning and "s3:DeleteObject" in warning

@@ -13,9 +13,10 @@ from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.later_files import last_change
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
-from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
+from manor.backup.model import OFF_SITE, STORED, BackupSnapshot, DumpDeferred, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
+from manor.backup.repository_access import check_access
 from manor.backup.restic import BACKUP_TAG, Restic, backups_among
 from manor.backup.restore_points import POINT_TAG, points_among
 from manor.config.errors import ManorError
@@ -117,18 +118,8 @@ def _remove(node: Node, snapshot: BackupSnapshot) -> None:
 
 
 def _check(restic: Restic) -> Response:
-    """Return the repository's id, and why it cannot be written.
-
-    A lost cluster may have left the repository locked or full, which must not keep its successor from restoring.
-    """
-    found = restic.repository_id()
-    try:
-        restic.run(["snapshots", "--quiet", "--latest=1"])  # its lock proves write access
-    except BackupFailed as error:
-        if error.cause not in ("locked", "full"):
-            raise
-        return Response(id=found, unwritable=failure_of(error))
-    return Response(id=found)
+    access = check_access(restic)
+    return Response(id=access.repository_id, unwritable=access.unwritable, forbids_deletion=access.forbids_deletion)
 
 
 def respond(request: Request) -> Response:

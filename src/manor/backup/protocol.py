@@ -45,6 +45,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 class Response(msgspec.Struct, frozen=True, kw_only=True):
     failure: BackupFailure | None = None
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
+    forbids_deletion: bool = False  # likewise: files can be written to the repository, but not deleted
     id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
     is_continuous: bool = False  # after `check`: the node can take continuous backups
     deferred: bool = False  # after `stage`

@@ -9,11 +9,12 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
 from typing import IO, Final
@@ -98,6 +99,11 @@ class _JsonMessage(msgspec.Struct):
     message: str = ""
 
 
+class _Lock(msgspec.Struct):
+    hostname: str = ""
+    pid: int = 0
+
+
 class _Stats(msgspec.Struct):
     total_size: int = 0
     total_file_count: int = 0
@@ -114,6 +120,18 @@ def classify(errors: str, status: int = 1) -> BackupFailed:
     if failure is None or _DAMAGE.search(_without_names(lines)):  # an earlier error may explain what looks like damage
         failure = _match_cause(lines)
     return failure or BackupFailed("other", f"restic: {'; '.join(map(_shortened, lines[-3:]))}")
+
+
+def _failure_of_retries(errors: IO[bytes], after_s: float) -> BackupFailed:
+    """Return why a restic that had to be stopped did not finish."""
+    reported = os.pread(errors.fileno(), 1 << 16, 0).decode(errors="replace")
+    failure = classify(reported)
+    if failure.cause != "other" or isinstance(failure, RepositoryDamaged):
+        return failure
+    if not reported:
+        return BackupFailed("unreachable", f"no response from the repository in {after_s:.0f} s")
+    last = _shortened(_error_lines(reported)[-1])
+    return BackupFailed("unreachable", f"the repository has failed for {after_s:.0f} s (restic: {last})")
 
 
 def _match_cause(lines: Sequence[str]) -> BackupFailed | None:
@@ -272,6 +290,23 @@ class Restic:
         stats = msgspec.json.decode(output, type=_Stats)
         return stats.total_size + stats.total_file_count * _BLOCK_BYTES // 2
 
+    def locks(self, within_s: float = QUERY_WITHIN_S) -> set[str]:
+        return set(self.run(["list", "locks", "--no-lock", "--quiet"], within_s=within_s).decode().split())
+
+    def find_lock(self, pid: int, among: Collection[str], within_s: float = QUERY_WITHIN_S) -> str | None:
+        """Return the one of these locks that a process of this node has created."""
+        for id in among:
+            try:
+                output = self.run(["cat", "lock", "--no-lock", "--quiet", id], within_s=within_s)
+            except BackupFailed:
+                if id in self.locks(within_s):
+                    raise
+                continue  # it was released meanwhile
+            with contextlib.suppress(msgspec.DecodeError):
+                if msgspec.json.decode(output, type=_Lock) == _Lock(socket.gethostname(), pid):
+                    return id
+        return None
+
     def run_unlocking(
         self,
         words: Sequence[str],
@@ -338,10 +373,7 @@ class Restic:
                     _read_output(child, read, within_s)
                 child.wait(within_s)
             except subprocess.TimeoutExpired:  # since 0.17, restic retries most errors for 15 minutes
-                failure = classify(os.pread(errors.fileno(), 1 << 16, 0).decode(errors="replace"))
-                if failure.cause != "other" or isinstance(failure, RepositoryDamaged):
-                    raise failure from None
-                raise BackupFailed("unreachable", f"no response from the repository in {within_s:.0f} s") from None
+                raise _failure_of_retries(errors, within_s) from None
             finally:
                 child.kill()  # before its input ends, or it would store a partial dump
             output.seek(0)

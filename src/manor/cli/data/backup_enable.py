@@ -153,6 +153,11 @@ def enable(context: Context) -> None:
         raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
     if unwritable := next((response.unwritable for response in found if response.unwritable), None):
         context.warn(f"you can restore, but not back up yet: {unwritable.text}")
+    if any(response.forbids_deletion for response in found):
+        context.warn(
+            "the repository forbids deletion, so old backups stay and each upload gets slower; let the credentials"
+            " delete (`s3:DeleteObject`), and remove any bucket lock"
+        )
     if (place := found[0].place) != OFF_SITE:
         context.warn(f"the repository is on {place}, and would be lost with it; use S3 or SFTP for an off-site copy")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
@@ -189,7 +194,8 @@ def enable(context: Context) -> None:
             f"continuous backups need a newer manor on {', '.join(older)}; run `manor setup`, then repeat this"
         )
     else:
-        print(f"continuous backups begin now, and keep {span_ms(1000 * window_s)}; `manor backup list` shows them")
+        start = "once the repository can be written" if unwritable else "now"
+        print(f"continuous backups begin {start}, and keep {span_ms(1000 * window_s)}; `manor backup list` shows them")
 
 
 def _save_key(directory: Path, key: str) -> Path:
