@@ -11,7 +11,7 @@ from manor.backup.databases import find_other_engine, find_servers
 from manor.backup.dump_coverage import has_more_than_a_database, has_tables
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
-from manor.backup.paused_copy import CannotCopy, copy_server, copy_sqlite, copy_volume
+from manor.backup.paused_copy import CannotCopy, copy_replaced_file, copy_server, copy_sqlite, copy_volume
 from manor.backup.split_databases import outside_parts, without_fragments
 from manor.model.backup_status import UNSAFE
 from manor.volumes.dump_check import DumpCheck
@@ -65,7 +65,8 @@ def capture_files(target: Target, work: Path) -> Capture:
             return copy_volume(target, work)
         if find_other_engine(target.path) is not None:
             return _paused_or_unsafe(target, work)
-        return copy_sqlite(target, work) or Capture("live" if pid is None else "bgsave")
+        files = copy_sqlite(target, work) or Capture("live" if pid is None else "bgsave")
+        return files if pid is None else _with_saved_file(target, work, pid, files)
     if parts := outside_parts(target.path, servers, containers):
         remedy = "volumes are copied one at a time, so keep the whole database in one"
         reason = BackupFailed("method", f"the database keeps {parts[0]} outside this volume; {remedy}")
@@ -74,6 +75,14 @@ def capture_files(target: Target, work: Path) -> Capture:
         return copy_server(target, work)
     except CannotCopy as error:
         return dumps.by_own_program(target, servers, error)
+
+
+def _with_saved_file(target: Target, work: Path, pid: int, files: Capture) -> Capture:
+    """Copy what Redis has saved, if there is space: its next save has writes from after the backup's time."""
+    path = redis.find_snapshot_file(target, pid)
+    if path is None or not copy_replaced_file(target, work, path):
+        return files
+    return replace(files, excludes=[*files.excludes, path])
 
 
 def _paused_or_unsafe(target: Target, work: Path) -> Capture:

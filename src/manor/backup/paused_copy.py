@@ -13,6 +13,7 @@ import stat
 import subprocess
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -69,6 +70,18 @@ def copy_volume(target: Target, work: Path) -> Capture:
     return Capture("paused", source=work / "whole")
 
 
+def copy_replaced_file(target: Target, work: Path, path: str) -> bool:
+    """Copy a file that is only ever replaced whole, and so needs no pause. Return False if that is not possible."""
+    files = _list_files(target.path, [path])
+    if not files or shutil.disk_usage(work).free < files[path][0] + FREE_BYTES_MIN:
+        return False
+    if _rsync(target, work, work / "copies", [path], None).returncode == 0:
+        return True
+    with contextlib.suppress(FileNotFoundError):
+        (work / "copies" / path).unlink()
+    return False
+
+
 def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
     if paths is None:
         walk = os.fwalk(volume)
@@ -81,17 +94,21 @@ def _list_files(volume: Path, paths: Sequence[str] | None = None) -> Listing:
     return files
 
 
-def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -> None:
-    def rsync(within_s: float | None) -> subprocess.CompletedProcess[bytes]:
-        selection = ["--delete"] if paths is None else ["--from0", "--files-from=-", "--delete-missing-args"]
-        return subprocess.run(
-            [*_RSYNC, *selection, "files/", f"{copy}/"],
-            input=b"\0".join(os.fsencode(f"./{path}") for path in paths or ()),
-            capture_output=True,
-            timeout=within_s,
-            preexec_fn=lambda: mount_privately(target.path, work),
-        )
+def _rsync(
+    target: Target, work: Path, copy: Path, paths: Sequence[str] | None, within_s: float | None
+) -> subprocess.CompletedProcess[bytes]:
+    selection = ["--delete"] if paths is None else ["--from0", "--files-from=-", "--delete-missing-args"]
+    return subprocess.run(
+        [*_RSYNC, *selection, "files/", f"{copy}/"],
+        input=b"\0".join(os.fsencode(f"./{path}") for path in paths or ()),
+        capture_output=True,
+        timeout=within_s,
+        preexec_fn=lambda: mount_privately(target.path, work),
+    )
 
+
+def _copy(target: Target, work: Path, copy: Path, paths: Sequence[str] | None) -> None:
+    rsync = partial(_rsync, target, work, copy, paths)
     size = sum(size for size, _ in _list_files(target.path, paths).values())
     if shutil.disk_usage(work).free < size + FREE_BYTES_MIN:
         raise CannotCopy("full", f"a copy of the database needs {(size + FREE_BYTES_MIN) >> 20} MiB free in {work}")

@@ -17,7 +17,7 @@ from manor.backup.model import BackupFailed, Target
 from manor.config.errors import ManorError
 from manor.kernel import cgroups, namespaces
 from manor.kernel.rooted_paths import read_inside
-from manor.lithos.databases.running import running_servers
+from manor.lithos.databases.running import running_servers, servers_among
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.secret_arguments import reveal_arguments
 from manor.lithos.master.bootstrap import read_master_config
@@ -36,6 +36,13 @@ def find_server(target: Target) -> int | None:
     servers = (server for container in containers_using(target) for server in running_servers(container))
     own = (server for server in servers if server.engine is REDIS and server.directory_below(target.path) is not None)
     return min((server.pid for server in own), default=None)
+
+
+def find_snapshot_file(target: Target, pid: int) -> str | None:
+    """Return the path in the volume to which the server saves, or None if it has exited."""
+    name = os.path.basename(read_setting(target, pid, "dbfilename")) or "dump.rdb"
+    directories = (server.directory_below(target.path) for server in servers_among([pid]))
+    return next((os.path.normpath(f"{directory}/{name}") for directory in directories if directory), None)
 
 
 def has_append_only_file(pid: int) -> bool:
