@@ -53,11 +53,14 @@ def _spare_files(target: Target, work: Path) -> list[Capture]:
     return [replace(files, spare=True)] if files.stream is None else []
 
 
-def capture_files(target: Target, work: Path) -> Capture:
-    """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`."""
+def capture_files(target: Target, work: Path, *, is_saved: bool = False) -> Capture:
+    """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`.
+
+    `is_saved`: the caller has had Redis save its changes. Another save would make the volume look changed.
+    """
     pid = redis.find_server(target)
     has_append_only_file = pid is not None and redis.has_append_only_file(pid)
-    if pid is not None and not has_append_only_file:
+    if pid is not None and not (has_append_only_file or is_saved):
         redis.save(target, pid)
     containers = containers_using(target)
     if not (servers := without_fragments(target.path, find_servers(target.path), containers)):

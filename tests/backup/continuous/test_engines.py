@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.backup import restore, take
+from manor.backup import paused_copy, restore, take
 from manor.backup.continuous import increments
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.node import now_ms
@@ -83,3 +83,11 @@ def test_what_redis_saves_during_the_upload_stays_out_of_the_increment(machine, 
         take_increment(node)
         restore_from(*listed(node), machine, node)
         assert bank.send("exists 1\nexists mistake") == ["1", "0"]
+
+
+def test_an_idle_redis_gets_no_further_increment(machine, node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
+    with open_bank(machine, node, Redis(), accounts=1):
+        for _ in range(3):
+            take_increment(node)
+        assert len(listed(node)) == 1

@@ -120,7 +120,7 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
 
 
 def _store(node: Node, target: Target, snapshot: BackupSnapshot, work: Path, time: int | None = None) -> None:
-    capture = methods.capture_files(target, work)
+    capture = methods.capture_files(target, work, is_saved=True)
     if capture.stream is not None or capture.method == UNSAFE:
         raise CannotCopy("method", "its database is too large or too busy for a short pause")
     take.store(node, target, replace(snapshot, method=capture.method), capture, work, tag=INCREMENT_TAG, time=time)
