@@ -25,6 +25,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.measure import PeerMissing, Row, Size
+from benchmarks.recovery_pauses import measure_pauses
 from benchmarks.recovery_site import PROJECT, orders, write_project
 from manor.demo.wait import wait_until
 from manor.kernel import process
@@ -35,8 +36,8 @@ from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 from tests.demo.snapshot import installed_tree
 
-PARTS = ("rows_on_three", "rows_on_one", "uploads_on_three", "uploads_on_one", "pgbench", "idle")
-_SMALL_PARTS = ("rows_on_three", "uploads_on_one", "pgbench", "idle")
+PARTS = ("rows_on_three", "rows_on_one", "uploads_on_three", "uploads_on_one", "pgbench", "idle", "pauses")
+_SMALL_PARTS = ("rows_on_three", "uploads_on_one", "pgbench", "idle", "pauses")
 _DATA, _UPLOADS = f"{PROJECT}/data", f"{PROJECT}/uploads"
 _WEED = "/var/cache/manor-tests/backup-servers/s3/bin/weed"
 _VOLUMES_DIRECTORY = "/var/lib/manor/backup/volumes"
@@ -89,6 +90,9 @@ def run(size: Size, parts: Sequence[str] | None = None) -> Iterable[Row]:
         "idle": (1, _idle),
     }
     for part in parts or (PARTS if size is Size.FULL else _SMALL_PARTS):
+        if part == "pauses":  # it needs no cluster
+            yield from measure_pauses(size)
+            continue
         node_count, measure = measurements[part]
         with _deployed(node_count, size) as site:
             yield from measure(site, size)
