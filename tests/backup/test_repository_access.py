@@ -9,9 +9,12 @@ import pytest
 from manor.backup import on_node, repository_access, restore, take
 from manor.backup.config import BackupConfig
 from manor.backup.model import BackupFailed
+from manor.backup.pending_swap import is_being_replaced
 from manor.backup.protocol import Request
+from manor.model.backup_status import Continuity
 from manor.volumes.disk.volume import Volume
 from tests.backup.bucket import serving_bucket
+from tests.backup.continuous.streamed import pin_volume, turn_on
 from tests.backup.test_node import KEY, make_node
 from tests.waiting import wait_until
 
@@ -95,3 +98,14 @@ def test_a_bucket_that_cannot_be_read_is_refused(node, bucket):
     bucket.refusals = dict.fromkeys(("GET", "HEAD"), PROTECTED[0])
     with pytest.raises(BackupFailed):
         check(node)
+
+
+def test_the_upload_before_a_restore_gives_up_on_a_full_bucket(node, bucket, monkeypatch):
+    monkeypatch.setattr(on_node, "_CATCH_UP_WITHIN_S", 3)
+    pin_volume(node)
+    turn_on(node)
+    node.update_status(KEY, continuity=Continuity(every_s=300))
+    bucket.refusals["PUT"] = FULL[1]
+    with pytest.raises(BackupFailed, match="the upload has failed: it has not ended in 3 s"):
+        on_node.perform(node, Request(operation="catch-up", volume="shop"))
+    wait_until(lambda: not is_being_replaced(node, KEY), "the volume's lock")

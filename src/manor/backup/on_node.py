@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import sys
+from functools import partial
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -11,9 +13,10 @@ from msgspec.structs import replace
 from manor.backup import content_check, drill, dumps, login_trial, methods, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
+from manor.backup.continuous.jobs import Outcome, call_within
 from manor.backup.continuous.later_files import last_change
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
-from manor.backup.model import OFF_SITE, STORED, BackupSnapshot, DumpDeferred, failure_of
+from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import Request, Response
 from manor.backup.repository_access import check_access
@@ -25,6 +28,8 @@ from manor.model.backup_status import UNSAFE
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.attached import NotAttached
 from manor.volumes.presence import OutdatedCopy
+
+_CATCH_UP_WITHIN_S: Final = 180.0
 
 
 def perform(node: Node, request: Request) -> Response:
@@ -39,8 +44,7 @@ def perform(node: Node, request: Request) -> Response:
         case "list" if node.config_file.exists():
             return _list(node)
         case "catch-up":
-            projects = [request.volume] if request.volume else {key.partition("/")[0] for key in node.statuses()}
-            return Response(current=[key for name in projects for key in maintenance.catch_up(node, name)])
+            return _catch_up(node, request.volume)
         case "notes":
             return Response(notes=restore.read_notes(node.target(request.volume)))
         case "try-logins" if request.trial is not None:
@@ -78,6 +82,17 @@ def perform(node: Node, request: Request) -> Response:
             node.follow_pin(request.volume, node.pin(request.volume))
             node.update_status(request.volume, restored=True)
     return Response()
+
+
+def _catch_up(node: Node, project: str) -> Response:
+    """Upload the latest writes of a project, or of all. restic can retry a full repository for 15 minutes."""
+    current = []
+    for name in [project] if project else {key.partition("/")[0] for key in node.statuses()}:
+        outcome = call_within(_CATCH_UP_WITHIN_S, partial(maintenance.catch_up, node, name), Outcome[list[str]])
+        if outcome.failure is not None:
+            raise BackupFailed(outcome.failure.cause, f"the upload has failed: {outcome.failure.text}")
+        current += outcome.result or []
+    return Response(current=current)
 
 
 def _list(node: Node) -> Response:

@@ -67,6 +67,19 @@ class Job(Generic[_Result]):
             self._call = None
 
 
+def call_within(seconds: float, function: Callable[[], _Result], outcome: type[Outcome[_Result]]) -> Outcome[_Result]:
+    """Run a call to its end, or stop it at a deadline."""
+    job = Job(outcome)
+    job.start(function)
+    deadline = time.monotonic() + seconds
+    try:
+        while (ended := job.collect()) is None and time.monotonic() < deadline:
+            time.sleep(0.02)
+    finally:
+        job.cancel()
+    return ended or Outcome(failure=BackupFailure(cause="unreachable", text=f"it has not ended in {seconds:.0f} s"))
+
+
 def _attempt(function: Callable[[], _Result]) -> Outcome[_Result]:
     try:
         return Outcome(result=function())

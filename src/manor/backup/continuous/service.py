@@ -20,6 +20,7 @@ from manor.backup.continuous.increments import Increment
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.continuous.span_summary import Progress, SpanSummary
 from manor.backup.continuous.streamer import SPOOLS, Streamer
+from manor.backup.drill_lock import find_request
 from manor.backup.journal import logging_errors
 from manor.backup.model import Target, failure_of
 from manor.backup.node import Node, now_ms
@@ -126,17 +127,17 @@ class Service:
         volume = self._volumes.get(key)
         if volume is None:
             volume = self._volumes[key] = _Volume(Streamer(self._node, key))
-            volume.job.wait_for(FIRST_INCREMENT_AFTER_S)
-        elif pin is not None and volume.pin is not None and pin.generation != volume.pin.generation:
-            volume.job.wait_for(FIRST_INCREMENT_AFTER_S)
+        if pin is not None and (volume.pin is None or pin.generation != volume.pin.generation):
+            volume.job.wait_for(0 if pin.fill or pin.arrivals else FIRST_INCREMENT_AFTER_S)
         previous = volume.target
+        is_released = volume.pin is not None and volume.pin.lock is not None and pin is not None and pin.lock is None
         volume.pin = pin
         volume.target = None
         volume.is_awaited = None  # the daemon writes that status too
         if pin is not None:
             self._node.follow_pin(key, pin)
             volume.target = self._node.target(key)
-        if previous is None or volume.target is None or previous.daemons() != volume.target.daemons():
+        if previous is None or volume.target is None or is_released or previous.daemons() != volume.target.daemons():
             volume.streamer.look_again()
 
     def _check_progress(self, key: str, volume: _Volume, pin: VolumePin) -> Progress:
@@ -163,6 +164,8 @@ class Service:
             elif outcome.failure is not None:
                 volume.increment_failure = outcome.failure
                 volume.job.wait_for(_RETRY_AFTER_S)
+        if volume.job.is_running and find_request(self._node, key) is not None:  # a restore waits
+            volume.job.cancel()
         is_wanted = volume.pin is not None and volume.pin.lock is None and not volume.streamer.is_streaming
         if is_wanted and volume.job.is_due and not any(other.job.is_running for other in self._volumes.values()):
             volume.job.wait_for(_BUSY_RETRY_AFTER_S)

@@ -128,7 +128,7 @@ class Streamer:
             self._receive(self._uploader.spool, target, pin)
         if self._receiver is None and target is not None and pin is not None and time.monotonic() >= self._look_at:
             self._look_at = time.monotonic() + self._look_every_s
-            self._look_every_s = min(2 * self._look_every_s, _LOOK_EVERY_MAX_S if self.is_idle else 2.0)
+            self._look_every_s = min(1.3 * self._look_every_s, _LOOK_EVERY_MAX_S if self.is_idle else 2.0)
             self._connect(target, pin)
         if self._uploader is not None and self._sender is not None:
             self._sender.tick(0 if self._uploader.uploaded is None else self._uploader.uploaded.end)
