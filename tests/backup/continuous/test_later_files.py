@@ -105,3 +105,18 @@ def test_a_restore_fails_if_it_differs_from_its_order(node, between, monkeypatch
     )
     with pytest.raises(BackupFailed, match="restic has not restored 'second'"):
         fetched(node, order)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("later", [1500, 50_000])
+def test_a_hundred_thousand_uploads_return_to_a_moment(node, between, later):  # noqa: F811
+    def uploads(first, last):
+        return f"for n in {{{first}..{last}}}; do echo $n > flat/$n; done"
+
+    order, tree = between(
+        f"mkdir flat; {uploads(1, 100_000 - later)}",
+        uploads(100_001 - later, 100_000),
+        f"{uploads(100_001, 101_000)}; rm flat/1??; cp -p flat/2 flat/3",
+    )
+    assert fetched(node, order) == tree
