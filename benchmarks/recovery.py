@@ -212,7 +212,7 @@ def _pgbench(site: _Site, size: Size) -> Iterator[Row]:
 
 def _idle(site: _Site, size: Size) -> Iterator[Row]:
     """Compare the backup daemon, its children, the receiver and the WAL sender with and without continuous backups."""
-    plain_s, streamed_s = (30, 250) if size is Size.FULL else (2, 2)  # the second includes a look at the uploads
+    plain_s, streamed_s = (30, 300) if size is Size.FULL else (2, 2)  # with a look at uploads and the repository
     site.set_window("off")
     plain_percent, plain_mib, _ = _usage(site, plain_s)
     site.set_window("7d")
