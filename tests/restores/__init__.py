@@ -1,0 +1,1 @@
+"""Restores to random moments on real nodes, checked against a ledger. See docs/internals/restore-trial.md."""
