@@ -10,7 +10,7 @@ STAGES = .venv/bin/python -m tests.stages
 # A failure cancels what `make nightly` remembers of the stage. For pytest, tests/stages/results.py does that.
 OR_CANCEL_PASS = || { scripts/run-stages --cancel .nightly "make $@"; exit 1; }
 
-.PHONY: help setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences record-docker fuzz lint bench conformance venv web docs docs-generate lock release
+.PHONY: help setup demo deb test test-containers test-quick test-smoke test-changed test-slow test-demo test-machines test-machines-quick test-install test-targets test-backups test-storage test-future chaos-storage test-benchmarks test-examples test-soaks nightly nightly-status test-all simulate simulate-random chaos test-chaos sequences restores record-docker fuzz lint bench conformance venv web docs docs-generate lock release
 setup:
 	@scripts/setup demo
 
@@ -31,7 +31,7 @@ test test-containers:
 test-quick: venv
 	$(PYTEST) --stage=test -q -n auto --dist worksteal -m "not (system or simulate)" $(ARGS)
 
-# On real nodes: a deployment, a short random sequence, an upgrade from the last release, and the demo's deployment
+# On real nodes: a deployment, a short random sequence, two restores, an upgrade from the last release, and the demo's deployment
 test-smoke:
 	@scripts/setup demo test smoke
 	$(PYTEST) --stage=$@ -n 2 --whole-files $(ARGS)
@@ -133,6 +133,11 @@ test-chaos:
 sequences:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(MIX:%=--mix %) $(COMMANDS:%=--commands %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS) $(OR_CANCEL_PASS)
+
+# Restores to random moments, checked against a ledger: SEED=, RESTORES=, NODES=, MINUTES=. See docs/internals/restore-trial.md.
+restores:
+	@scripts/setup demo test smoke
+	.venv/bin/python -m tests.restores $(SEED:%=--seed %) $(RESTORES:%=--restores %) $(NODES:%=--nodes %) $(MINUTES:%=--minutes %) $(ARGS) $(OR_CANCEL_PASS)
 
 # What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:

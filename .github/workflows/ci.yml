@@ -18,7 +18,7 @@ jobs:
         # At night, each stage outside CI has its own runner, disk and time limit.
         target: >-
           ${{ fromJSON(github.event_name == 'schedule'
-          && '["test-slow", "test-demo", "test-machines-quick", "sequences", "chaos", "chaos-storage", "simulate-random", "fuzz",
+          && '["test-slow", "test-demo", "test-machines-quick", "sequences", "restores", "chaos", "chaos-storage", "simulate-random", "fuzz",
           "test-chaos", "test-backups", "test-storage", "test-examples", "test-soaks", "test-install", "test-targets",
           "test-future", "test-benchmarks", "test-machines", "simulate"]'
           || '["lint", "test", "test-containers", "test-smoke"]') }}

@@ -27,7 +27,10 @@ DIGEST = f"{shlex.quote(sys.executable)} -m tests.stages digest"
 # The longest tests take half an hour, so a night ends within three hours.
 NIGHT_MINUTES = 150
 # They change what a single stage runs, so they must not reach one whose result is remembered.
-STAGE_VARIABLES = ("COMMANDS", "DEBIAN", "FAULTS", "MINUTES", "MIX", "REPLAY", "SECONDS", "SEED", "SEEDS", "TARGET")
+STAGE_VARIABLES = (
+    "COMMANDS", "DEBIAN", "FAULTS", "MINUTES", "MIX", "NODES", "REPLAY", "RESTORES", "SECONDS", "SEED", "SEEDS",
+    "TARGET",
+)  # fmt: skip
 
 
 def main():

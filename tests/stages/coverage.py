@@ -7,17 +7,17 @@ _DEPLOYMENTS = "compose docs/test_getting_started.py sequences/test_sequences.py
 _UPGRADES = "system/test_upgrade.py system/test_upgrade_compose.py"
 _NODES = "cli system/test_nodes.py system/test_administrators.py system/test_servers.py system/test_public_network.py"
 _DEMO_NODES = "system/test_demo.py system/test_nodes.py"
-_DATA = "backup cli sequences storage system/test_nodes.py volume_operations"
+_DATA = "backup cli restores sequences storage system/test_nodes.py volume_operations"
 _CONTAINERS = f"lithos compose machines/test_quick.py system/test_services.py {_UPGRADES}"
 
 # A package of src/manor -> the tests that cover it besides its own directory in tests/.
 # Those that nearly everything uses, such as kernel and config, are left out, so they select all tests.
 PACKAGES = {
-    "backup": "",
+    "backup": "restores",
     "builder": "deployment docs/test_getting_started.py vagga/dockerfiles/test_recorded_cases.py",
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
-    "cli": f"{_DEPLOYMENTS} {_NODES} backup deployment portable",
+    "cli": f"{_DEPLOYMENTS} {_NODES} backup deployment portable restores",
     "compatibility": _UPGRADES,
     "compose": f"{_DEPLOYMENTS} system/test_upgrade_compose.py vagga/dockerfiles/test_compose_access.py",
     "container": f"{_CONTAINERS} machines vagga",

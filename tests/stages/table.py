@@ -31,6 +31,7 @@ class Stage:
 
 _SMOKE = (
     "tests/compose/test_deploy.py",
+    "tests/restores/test_trial.py",
     "tests/sequences/test_sequences.py",
     "tests/system/test_upgrade_compose.py",
     "tests/system/test_demo.py",
@@ -44,6 +45,7 @@ STAGES = (
     Stage("test-demo", Schedule.NIGHTLY, "serial", ("tests/system/test_demo.py",)),
     Stage("test-machines-quick", Schedule.NIGHTLY, "machines", ("tests/machines/test_quick.py",), is_opt_in=True),
     Stage("sequences", Schedule.NIGHTLY, program="tests/sequences/__main__.py", minutes=15),
+    Stage("restores", Schedule.NIGHTLY, program="tests/restores/__main__.py", minutes=10),
     Stage("chaos", Schedule.NIGHTLY, program="tests/chaos/__main__.py", minutes=8),
     Stage("chaos-storage", Schedule.NIGHTLY, program="tests/storage/__main__.py", minutes=10),
     Stage("simulate-random", Schedule.NIGHTLY, "simulate", program="tests/stages/simulations.py", minutes=10),
