@@ -7,6 +7,7 @@ import random
 import signal
 import sys
 import time
+from pathlib import Path
 
 from manor.config.errors import ManorError
 from manor.demo.main import CACHE, exclusive_lock
@@ -29,6 +30,7 @@ def parse_options(arguments):
     add("--minutes", type=float, default=math.inf, help="start no new step after this time")
     add("--nodes", type=int, choices=(1, 3), help="default: 1 with an even seed, and 3 with an odd one")
     add("--keep-going", action="store_true", help="go on after a wrong restore")
+    add("--directory", type=Path, default=DIRECTORY, help="for the logs; trials that run at once need one each")
     add("--first-release", action="store_true", help="the checkout's manor is 1.0.0, which takes whole seconds")
     options = parser.parse_args(arguments)
     if options.restores is None:
@@ -47,9 +49,9 @@ def main():
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     command = f"make restores SEED={options.seed} NODES={options.nodes}"
-    directory = DIRECTORY / "last"
+    directory = options.directory / "last"
     print(f"{command}\nthe running counts and the commands' output are in {directory}", flush=True)
-    with exclusive_lock(DIRECTORY):
+    with exclusive_lock(options.directory):
         remove_tree(directory)
         with open_site(directory, options.nodes, options.seed) as site:
             trial = Trial(site, options.seed, is_first_release=options.first_release)

@@ -17,7 +17,7 @@ class Wrong(NamedTuple):
 
 
 def check_database(ledger, state, requested, promise):
-    """The rows and tables together must be those of one instant, and so must the settings."""
+    """The rows and tables together must be those of one instant, and so must the settings, or as old as it says."""
     reaches = promise.reaches
     if reaches.first > requested.last:
         yield Wrong("plan after the moment", f"the database reaches {reaches}")
@@ -28,7 +28,8 @@ def check_database(ledger, state, requested, promise):
         def part_of(whole, is_setting=is_setting):
             return {name: value for name, value in whole.items() if name.startswith(SETTING) == is_setting}
 
-        found, expected = part_of(state), list(map(part_of, ledger.states(since, reaches.last)))
+        oldest = promise.oldest if is_setting and promise.oldest is not None else since
+        found, expected = part_of(state), list(map(part_of, ledger.states(oldest, reaches.last)))
         if found in expected:
             continue
         if found in map(part_of, ledger.states(reaches.last, requested.last)):

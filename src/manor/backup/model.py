@@ -62,6 +62,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
     moment: int | None = None  # it has the commits up to this time; None: all
     end: int = 0  # it has no WAL from this position on; an older client does not say
     settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
+    settings_until: int | None = None  # they were last seen like that, if they changed unseen around the moment
 
 
 class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):

@@ -524,8 +524,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_continuous:
         reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
         if snapshot.later_files is not None:
-            age_of_files = f"a file that has changed again since may be as old as {format_time(snapshot.time)}"
-            reach = f"\n  except:   {age_of_files}"
+            reach = _describe_older("a file", snapshot.time)
+        elif snapshot.replay is not None and snapshot.replay.settings_until is not None:
+            reach = _describe_older("a settings file", snapshot.replay.settings_until)
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
@@ -536,3 +537,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_declared_dump and step.replaces != "new":
         replaces += ",\n            and so is all that the backup command leaves out: files, tables, roles or settings"
     return f"{step.volume} on {step.node}\n  from:     {source}\n  replaces: {replaces}\n  space:    {fit}"
+
+
+def _describe_older(subject: str, oldest: int) -> str:
+    return f"\n  except:   {subject} that has changed again since may be as old as {format_time(oldest)}"

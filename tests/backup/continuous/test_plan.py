@@ -399,6 +399,17 @@ def test_a_replay_has_the_last_settings_since_its_base_which_are_kept_with_that(
     assert chosen == ["", "at 31", "at 40", ""]
 
 
+def test_the_plan_says_how_old_the_settings_may_be_if_they_changed_unseen_around_the_moment():
+    listing = streamed("s", 5, 20)
+    listing.settings.append(
+        Settings(id="new", stream=listing.pieces[0].stream, time=9 * HOUR, unchanged_until=7 * HOUR)
+    )
+    cluster = facts([], {DATA: pin()}, continuous=listing)
+    described = [describe_step(plan(cluster, at=hour * HOUR).steps[0], cluster, None) for hour in (7, 8, 9)]
+    line = "except:   a settings file that has changed again since may be as old as 1970-01-01T07:00:00Z"
+    assert [line in text for text in described] == [False, True, False]
+
+
 def test_increments_are_thinned_with_age():
     minutes = range(0, 200 * 60, 5)
     increments = [

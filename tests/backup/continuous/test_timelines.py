@@ -132,7 +132,7 @@ def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machi
 
 def test_a_replay_that_writes_outside_the_volume_fails(machine, node, request):  # noqa: F811
     database = Streamed(machine, node, request)
-    unaware = "streamer.follow_unlogged_files = lambda *_: True"  # as 1.0.0 was
+    unaware = "streamer.has_same_layout = lambda *_: True"  # as 1.0.0 was
     database.start_service(unaware)
     database.wait_until_covered()
     database.query("create tablespace fast location $$/wal$$")

@@ -69,6 +69,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     id: str = ""  # of its snapshot
     stream: Stream
     time: int
+    unchanged_until: int = 0  # the earlier ones were last seen then; others may have come and gone since
 
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):

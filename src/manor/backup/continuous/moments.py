@@ -58,6 +58,8 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
     moment = None if at is None or at == END_OF_TIME_MS else min(at, reach.latest)
     changes = listing.settings_after(reach.snapshot, stream)
     settings = [one.id for one in changes if moment is None or one.time <= moment]
+    unseen = (one.unchanged_until for one in changes if moment is not None and one.unchanged_until < moment < one.time)
+    settings_until = next(unseen, None)
     replay = Replay(
         stream=stream.id,
         redo=reach.base.redo,
@@ -66,6 +68,7 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
         moment=moment,
         end=reach.end,
         settings=settings[-1] if settings else "",
+        settings_until=None if settings_until is None else max(settings_until, reach.snapshot.time),
     )
     return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
 

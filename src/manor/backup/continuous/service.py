@@ -30,6 +30,8 @@ from manor.model.backup_status import BackupFailure, Continuity
 from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 1.0
+_HURRIED_TICK_S: Final = 0.2
+_HURRIED_FOR_S: Final = 15.0
 FIRST_INCREMENT_AFTER_S: Final = 30.0  # a new volume's database is set up first
 _REFRESH_EVERY_S: Final = 60.0
 _PUBLISH_EVERY_S: Final = 30.0
@@ -68,6 +70,13 @@ class Service:
         self._repository = node.config().repository_identity
         self._summary = SpanSummary(node)
         self._started_at = time.monotonic()
+        self._hurried_until = 0.0
+
+    @property
+    def rest_s(self) -> float:
+        """The time until the next tick. Around a move or restore, each one widens the gap between two streams."""
+        is_locked = any(volume.pin is not None and volume.pin.lock for volume in self._volumes.values())
+        return _HURRIED_TICK_S if is_locked or time.monotonic() < self._hurried_until else TICK_S
 
     def tick(self) -> bool:
         """Do what is due. Return False if the settings have changed so that it must start again, or not at all."""
@@ -127,10 +136,13 @@ class Service:
         volume = self._volumes.get(key)
         if volume is None:
             volume = self._volumes[key] = _Volume(Streamer(self._node, key))
-        if pin is not None and (volume.pin is None or pin.generation != volume.pin.generation):
+        is_new = pin is not None and (volume.pin is None or pin.generation != volume.pin.generation)
+        is_released = pin is not None and volume.pin is not None and bool(volume.pin.lock) and not pin.lock
+        if pin is not None and is_new:
             volume.job.wait_for(0 if pin.fill or pin.arrivals else FIRST_INCREMENT_AFTER_S)
+        if is_new or is_released:
+            self._hurried_until = time.monotonic() + _HURRIED_FOR_S
         previous = volume.target
-        is_released = volume.pin is not None and volume.pin.lock is not None and pin is not None and pin.lock is None
         volume.pin = pin
         volume.target = None
         volume.is_awaited = None  # the daemon writes that status too
@@ -168,8 +180,8 @@ class Service:
             volume.job.cancel()
         is_wanted = volume.pin is not None and volume.pin.lock is None and not volume.streamer.is_streaming
         if is_wanted and volume.job.is_due and not any(other.job.is_running for other in self._volumes.values()):
-            volume.job.wait_for(_BUSY_RETRY_AFTER_S)
             if not is_being_replaced(self._node, key):
+                volume.job.wait_for(_BUSY_RETRY_AFTER_S)
                 back_up = partial(increments.back_up_changes, self._node, key, is_lost=volume.is_increment_lost)
                 volume.job.start(partial(back_up, is_streamable=not volume.streamer.obstacle))
 
@@ -276,4 +288,4 @@ def _log_changes(key: str, before: Continuity | None, after: Continuity) -> None
 def run(node: Node) -> None:
     with contextlib.closing(Service(node)) as service:
         while service.tick():
-            time.sleep(TICK_S)
+            time.sleep(service.rest_s)

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup.continuous.model import Piece, Stream
+from manor.backup.continuous.model import Piece, Settings, Stream
 from manor.backup.continuous.repository import WAL_DIRECTORY
 from manor.backup.continuous.unlogged_files import UnloggedFiles
 from manor.backup.continuous.wal_files import SEGMENT_NAME
@@ -80,9 +80,22 @@ class Spool:
     def settings_directory(self) -> Path:
         return self.directory / "settings"
 
-    def unsent_settings(self) -> dict[int, Path]:
-        """Return the saved settings by their times, oldest first."""
-        return dict(sorted((int(path.name), path) for path in self.settings_directory.glob("[0-9]*")))
+    def add_settings(self, copy: Path, since: int, unlogged: UnloggedFiles) -> None:
+        """Take over a copy of the settings, which were last seen unchanged at the time that the stream has reached."""
+        kept = self.settings_directory / f"{since}-{self.piece.until}"
+        remove_tree(kept)
+        copy.rename(kept)
+        sync_directory(self.settings_directory)
+        self.unlogged = unlogged
+        self.piece = replace(self.piece, settings_at=since)
+
+    def unsent_settings(self) -> dict[Path, Settings]:
+        """Return the directories of the saved settings, oldest first."""
+        found = {}
+        for directory in sorted(self.settings_directory.glob("*-*")):
+            time, unchanged_until = map(int, directory.name.split("-"))
+            found[directory] = Settings(stream=self.stream, time=time, unchanged_until=unchanged_until)
+        return found
 
     def add_histories(self, histories: Mapping[str, bytes]) -> None:
         for name, content in histories.items():

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from manor.backup import dumps
 from manor.backup.continuous import unlogged_files, wal_files
 from manor.backup.continuous.spool import Spool
@@ -29,16 +27,21 @@ def is_of_copy(spool: Spool, target: Target, pin: VolumePin) -> bool:
     return is_same and control.has_full_page_writes
 
 
-def follow_unlogged_files(spool: Spool, target: Target) -> bool:
-    """Save the settings if they have changed. Return False if the volume has anything else that the stream lacks."""
-    directory = spool.stream.directory
-    found = unlogged_files.survey(target.path, directory)
+def has_same_layout(spool: Spool, target: Target, found: UnloggedFiles) -> bool:
+    """Return whether the volume has got no tablespace, and nothing beside its database."""
+    known = spool.unlogged or found
+    return found.tablespaces == known.tablespaces and dumps.file_beside(target.path, spool.stream.directory) is None
+
+
+def keep_settings(spool: Spool, target: Target, found: UnloggedFiles) -> bool:
+    """Save the settings if they have changed. Return False if that has to wait."""
     known = spool.unlogged or UnloggedFiles(tablespaces=found.tablespaces)
-    if found.tablespaces != known.tablespaces or dumps.file_beside(target.path, directory) is not None:
+    if found == known:
+        return True
+    if len(spool.unsent_settings()) >= _UNSENT_SETTINGS_MAX:
         return False
-    if found != known and len(spool.unsent_settings()) < _UNSENT_SETTINGS_MAX:
-        since = unlogged_files.save_settings(target.path, directory, known, found, spool.settings_directory)
-        if since is not None:
-            spool.unlogged = found
-            spool.piece = replace(spool.piece, settings_at=since)
-    return True
+    copy = spool.settings_directory / "unfinished"
+    since = unlogged_files.copy_settings(target.path, spool.stream.directory, known, found, copy)
+    if since is not None:
+        spool.add_settings(copy, since, found)
+    return since is not None

@@ -26,9 +26,10 @@ from manor.backup.continuous.postgres_server import CannotStream, PostgresServer
 from manor.backup.continuous.receiver import Receiver
 from manor.backup.continuous.second_copy import Sender
 from manor.backup.continuous.spool import Diverged, Spool
-from manor.backup.continuous.stream_checks import follow_unlogged_files, is_of_copy
+from manor.backup.continuous.stream_checks import has_same_layout, is_of_copy, keep_settings
 from manor.backup.continuous.uploader import Uploader
 from manor.backup.drill_lock import find_request
+from manor.backup.inside import Ended
 from manor.backup.model import Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
@@ -41,6 +42,7 @@ CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the reposit
 NEW_BASE_FILE: Final = "new-base"  # likewise: `manor backup now` asks for one
 _BASE_EVERY_MS: Final = 86_400_000
 _FREE_BYTES_MIN: Final = 512 << 20
+_LOOK_EVERY_MIN_S: Final = 0.2
 _LOOK_EVERY_MAX_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _REFUSED_MAX_S: Final = 30.0
@@ -73,7 +75,7 @@ class Streamer:
         self._failure: BackupFailure | None = None
         self._server_ends: deque[tuple[int, int]] = deque(maxlen=600)  # times and positions not yet received
         self._look_at = 0.0
-        self._look_every_s = 1.0
+        self._look_every_s = _LOOK_EVERY_MIN_S
         self._refused_since: float | None = None
         self._catch_up: tuple[int, float] | None = None
         if self._ended and self._ended[-1].spool.stream.repository == node.config().repository_identity:
@@ -118,7 +120,7 @@ class Streamer:
     def look_again(self) -> None:
         """Look for the server soon, because a service may have changed."""
         self._look_at = 0.0
-        self._look_every_s = 1.0
+        self._look_every_s = _LOOK_EVERY_MIN_S
 
     def tick(self, target: Target | None, pin: VolumePin | None) -> None:
         """Do what is due. Without a target, the volume is no longer this node's to back up."""
@@ -188,36 +190,49 @@ class Streamer:
     # The receiver.
 
     def _receive(self, spool: Spool, target: Target | None, pin: VolumePin | None) -> None:
-        is_current = target is not None and pin is not None and is_of_copy(spool, target, pin)
-        # While an operation has stopped the services, the volume may pass to its next generation at any moment.
-        if is_current and target is not None and pin is not None and not (pin.lock and pin.lock.stopped):
-            self._server_ends.append((now_ms(), wal_files.server_end(target.path, spool.stream, spool.piece.end)))
-        ending = None if self._receiver is None else self._receiver.ending()
-        before = spool.piece
+        receiver = self._receiver
+        ending = None if receiver is None else receiver.ending()
         try:
-            if self._receiver is not None:
-                self._receiver.collect()
+            if target is None or pin is None or not is_of_copy(spool, target, pin):
+                self._collect(spool)
+                return self._end_stream()
+            # Once an operation has stopped the server, the volume may pass to its next generation at any moment.
+            if (receiver is not None and ending is None) or not (pin.lock and pin.lock.stopped):
+                self._server_ends.append((now_ms(), wal_files.server_end(target.path, spool.stream, spool.piece.end)))
+            if not self._collect(spool, target):
+                return self._end_stream()
         except Diverged:
             return self._end_stream("the database has continued from an earlier state")
-        if is_current and target is not None and not follow_unlogged_files(spool, target):
-            spool.cut_back(before)  # the server logs a new tablespace after it has made the link
-            return self._end_stream()
+        if receiver is not None and not receiver.has_backlog:  # it has received that, even if it has ended
+            self._watch_receiver(receiver, ending)
+        return None
+
+    def _collect(self, spool: Spool, target: Target | None = None) -> bool:
+        """Take in the received WAL, and the settings of `target`. Return False if the stream cannot restore that."""
+        before = spool.piece
+        if self._receiver is not None:
+            self._receiver.collect()
+        if target is not None:
+            found = unlogged_files.survey(target.path, spool.stream.directory)
+            if not has_same_layout(spool, target, found):
+                spool.cut_back(before)  # the server logs a new tablespace after it has made the link
+                return False
+            if not keep_settings(spool, target, found):
+                self._server_ends.clear()  # the stream covers no later moment until they are saved
         while self._server_ends and self._server_ends[0][1] <= spool.piece.end:
             spool.piece = replace(spool.piece, until=self._server_ends.popleft()[0])
-        if not is_current:
-            return self._end_stream()
-        if self._receiver is not None and self._receiver.has_received:
+        return True
+
+    def _watch_receiver(self, receiver: Receiver, ending: Ended | None) -> None:
+        if receiver.has_received:
             self._refused_since = None
             self.obstacle = ""
-        if self._receiver is not None and self._receiver.has_backlog:  # it has received that, even if it has ended
-            return None
         if ending is not None:
             self._disconnect()
             self.look_again()
             self._note_ending(ending.status, ending.errors)
-        elif self._receiver is not None and self._receiver.is_stalled(bool(self._server_ends), _STALLED_AFTER_S):
+        elif receiver.is_stalled(bool(self._server_ends), _STALLED_AFTER_S):
             self._disconnect()
-        return None
 
     def _note_ending(self, status: int, errors: str) -> None:
         """Give up on a server that goes on refusing the receiver."""
@@ -295,7 +310,7 @@ class Streamer:
         spool = uploader.spool
         request = self._directory / NEW_BASE_FILE
         if (outcome := self._base_job.collect()) is not None:
-            self._base_job.wait_for(2.0 if outcome.failure is None else _RETRY_AFTER_S)
+            self._base_job.wait_for(0 if outcome.failure is None else _RETRY_AFTER_S)
             self._failure = outcome.failure or self._failure
             if outcome.result is not None:
                 self._failure = None
@@ -307,7 +322,6 @@ class Streamer:
         is_due = last is None or (has_passed(_BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
         is_receiving = self._receiver is not None and self._receiver.has_received
         if (is_due or request.exists()) and is_receiving and self._base_job.is_due:
-            self._base_job.wait_for(2.0)
             if not is_being_replaced(self._node, self._key):
                 self._base_job.start(partial(take_base, self._node, spool.stream))
 

@@ -23,7 +23,7 @@ from manor.backup.continuous.file_changes import FILE_CLOCK_LAG_MS
 from manor.backup.continuous.repository import SETTINGS_DIRECTORY
 from manor.backup.node import now_ms
 from manor.backup.restic import Restic
-from manor.kernel.files import remove_tree, sync_directory, write_whole
+from manor.kernel.files import remove_tree, write_whole
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.own_ids import closing_fd
 
@@ -67,18 +67,17 @@ def _find_settings(volume: Path, directory: str, below: str = "") -> Iterator[tu
                         yield f"{below}{entry.name}", status
 
 
-def save_settings(volume: Path, directory: str, known: UnloggedFiles, found: UnloggedFiles, into: Path) -> int | None:
-    """Copy the settings that were just found to `into/TIME/`. Return that time, since which they are so.
+def copy_settings(volume: Path, directory: str, known: UnloggedFiles, found: UnloggedFiles, into: Path) -> int | None:
+    """Copy the settings that were just found into a new directory. Return the time since which they are so.
 
     Return None if they have changed again. Raises OSError.
     """
     time.sleep(FILE_CLOCK_LAG_MS / 1000)  # from now on, a write moves the ctime
-    unfinished = into / "unfinished"
-    remove_tree(unfinished)
-    (unfinished / SETTINGS_DIRECTORY).mkdir(parents=True)
+    remove_tree(into)
+    (into / SETTINGS_DIRECTORY).mkdir(parents=True)
     try:
         for path, status in _find_settings(volume, directory):
-            _copy(volume, f"{directory}/{path}", status, unfinished / SETTINGS_DIRECTORY / path)
+            _copy(volume, f"{directory}/{path}", status, into / SETTINGS_DIRECTORY / path)
     except FileNotFoundError:
         return None
     if survey(volume, directory) != found:
@@ -87,9 +86,6 @@ def save_settings(volume: Path, directory: str, known: UnloggedFiles, found: Unl
     if known.settings.keys() <= found.settings.keys():
         changed = (ctime_ns for path, ctime_ns in found.settings.items() if known.settings.get(path) != ctime_ns)
         since = min(since, max(changed) // 1_000_000 + FILE_CLOCK_LAG_MS)
-    remove_tree(into / str(since))
-    unfinished.rename(into / str(since))
-    sync_directory(into)
     return since
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.backup.continuous.jobs import Job, Outcome
-from manor.backup.continuous.model import Piece, Settings
+from manor.backup.continuous.model import Piece
 from manor.backup.continuous.repository import store_piece, store_settings
 from manor.backup.continuous.spool import Spool
 from manor.backup.node import Node
@@ -93,9 +93,9 @@ class Uploader:
 
 
 def _upload(node: Node, spool: Spool, piece: Piece) -> Piece:
-    for since, directory in spool.unsent_settings().items():
+    for directory, settings in spool.unsent_settings().items():
         with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY)) as descriptor:
-            store_settings(node.restic(), Settings(stream=piece.stream, time=since), descriptor)
+            store_settings(node.restic(), settings, descriptor)
         sent = directory.with_name("sent")
         remove_tree(sent)
         directory.rename(sent)  # deleting it could leave a part, to be sent again
