@@ -524,9 +524,10 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_continuous:
         reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
         if snapshot.later_files is not None:
-            reach = _describe_older("a file", snapshot.time)
+            subject = "a file that" if snapshot.later_files.witness else "a file that was deleted or"
+            reach = _describe_older(subject, snapshot.time)
         elif snapshot.replay is not None and snapshot.replay.settings_until is not None:
-            reach = _describe_older("a settings file", snapshot.replay.settings_until)
+            reach = _describe_older("a settings file that", snapshot.replay.settings_until)
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
@@ -540,4 +541,4 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
 
 
 def _describe_older(subject: str, oldest: int) -> str:
-    return f"\n  except:   {subject} that has changed again since may be as old as {format_time(oldest)}"
+    return f"\n  except:   {subject} has changed again since may be as old as {format_time(oldest)}"

@@ -13,8 +13,7 @@ from msgspec.structs import replace
 from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous.moments import with_all_wal
 from manor.backup.history import format_moment
-from manor.backup.model import END_OF_TIME_MS, STORED, BackupSnapshot
-from manor.backup.protocol import Request
+from manor.backup.model import STORED
 from manor.backup.restore_plan import (
     ClusterFacts,
     NoBackup,
@@ -24,7 +23,6 @@ from manor.backup.restore_plan import (
     chosen_backups,
     describe_step,
     is_selected,
-    plan_restore,
     restored_releases,
 )
 from manor.config.errors import ManorError
@@ -32,10 +30,10 @@ from manor.http.agent_clock import cluster_time
 from manor.model.responses import NodeInfo
 from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory, deployed_mounts, take_inventory
-from manor.provision.remote import NodeTooOld
 from manor.transfer.order import Content
 from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.later_changes import plan_without_later_changes
 from manor.volume_operations.release_times import fetch_periods
 from manor.volume_operations.restored_logins import reporting_logins
 from manor.volume_operations.verify import verify_operation
@@ -67,7 +65,7 @@ class Restore:
         nodes = self.nodes
         facts = _gather_facts(nodes, self.request, stored_only=self.stored_only)
         try:
-            plan, facts = _plan_without_later_changes(nodes, self.request, facts)
+            plan, facts = plan_without_later_changes(nodes, self.request, facts)
         except NoBackup as error:
             remedy = "see `manor backup list`" if facts.id or facts.snapshots or self.stored_only else NOT_ENABLED
             raise NoBackup(f"{error}; {remedy}") from None
@@ -138,40 +136,6 @@ class CheckedPlan:
                 needs.setdefault(step.node, []).append(space)
         for node, spaces in needs.items():
             require_space(node, spaces)
-
-
-def _plan_without_later_changes(
-    nodes: BackupNodes, request: RestoreRequest, facts: ClusterFacts
-) -> tuple[RestorePlan, ClusterFacts]:
-    """Plan the restore, and again if a backup was still reading files at the moment, now dated by its last change."""
-    checked: set[str] = set()
-    while True:
-        plan = plan_restore(request, facts)
-        late = {}
-        for step in plan.steps:
-            snapshot = step.snapshot
-            if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None or snapshot.id in checked:
-                continue
-            checked.add(snapshot.id)
-            try:
-                changed_at = nodes.call(step.node, Request(operation="last-change", snapshot=snapshot)).last_change
-            except NodeTooOld:
-                risk = f"{step.volume} may get files from after the moment"
-                plan.warnings.append(f"{step.node} has an older manor, so {risk}; run `manor setup` first")
-                continue
-            if changed_at > moment:
-                late[snapshot.id] = changed_at
-        if not late:
-            return plan, facts
-        facts = facts.with_times(late)
-
-
-def _moment_of_files(snapshot: BackupSnapshot, request: RestoreRequest) -> int | None:
-    """Return the moment after which a continuous backup of files must have no change."""
-    if snapshot.later_files is not None:
-        return snapshot.later_files.moment
-    is_increment = snapshot.is_continuous and snapshot.replay is None
-    return request.at if is_increment and request.at != END_OF_TIME_MS else None
 
 
 def _with_writes_until_fences(nodes: BackupNodes, plan: RestorePlan, project: str) -> RestorePlan:

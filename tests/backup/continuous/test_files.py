@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.backup import daemon, paused_copy, restore
+from manor.backup import daemon, paused_copy, restore, take
 from manor.backup.choice.candidates import with_later_files
 from manor.backup.continuous import increments, maintenance, moments, second_copy, service, span_summary
 from manor.backup.continuous.last_writes import store_last_writes
@@ -124,6 +124,21 @@ def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_tha
     node.update_status(KEY, continuity=None)  # as just after `manor backup enable`
     store_last_writes(node, KEY)
     assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"
+
+
+@pytest.mark.slow
+def test_an_increment_before_a_restore_gets_a_witness_if_a_file_was_deleted_during_it(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
+    pin_volume(node)
+    turn_on(node)
+    node.update_status(KEY, continuity=Continuity(every_s=300))
+    upload = node.target(KEY).path / "upload"
+    upload.touch()
+    store = take.store
+    monkeypatch.setattr(take, "store", lambda *words, **options: upload.unlink(True) or store(*words, **options))
+    for _ in range(2):
+        assert maintenance.catch_up(node, "shop") == [KEY]
+        assert len(list_continuous(node.restic()).increments) == 2
 
 
 @pytest.mark.slow

@@ -16,8 +16,8 @@ from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
+from manor.volume_operations.later_changes import plan_without_later_changes
 from manor.volume_operations.release_times import moment_before
-from manor.volume_operations.restore import _plan_without_later_changes
 from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
 from manor.volumes.transitions import Event, begin_generation, create
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
@@ -229,7 +229,7 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     )
     rows, uploads = (" ".join(describe_step(step, cluster, None).split()) for step in result.steps)
     assert "reaches: 1970-01-01T12:00:00.000Z replaces" in rows
-    assert "12:00:00.000Z except: a file that has changed again since may be as old as 1970-01-01T06:00:00Z" in uploads
+    assert "except: a file that was deleted or has changed again since may be as old as 1970-01-01T06:00:00Z" in uploads
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
@@ -246,7 +246,9 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
 )
 def test_deletions_need_a_witness_from_after_the_next_increment(hours, current, witness):
     cluster = facts([], {MEDIA: pin()}, continuous=Listing(increments=list(map(increment, hours))), current=current)
-    assert plan(cluster, at=12 * HOUR).steps[0].snapshot.later_files.witness == witness
+    [step] = plan(cluster, at=12 * HOUR).steps
+    assert step.snapshot.later_files.witness == witness
+    assert ("was deleted" in describe_step(step, cluster, None)) == (not witness)
 
 
 def test_an_increment_that_was_still_being_taken_at_the_moment_only_completes_the_one_before():
@@ -254,8 +256,12 @@ def test_an_increment_that_was_still_being_taken_at_the_moment_only_completes_th
     last_changes = {"a6": 5 * HOUR, "a12": 12 * HOUR + 900}
     nodes = SimpleNamespace(call=lambda _, request: Response(last_change=last_changes[request.snapshot.id]))
     for at, expected in ((12 * HOUR + 900, ("a12", "a13")), (12 * HOUR + 899, ("a6", "a12"))):
-        [step] = _plan_without_later_changes(nodes, RestoreRequest(name="shop", at=at), cluster)[0].steps
+        [step] = plan_without_later_changes(nodes, RestoreRequest(name="shop", at=at), cluster)[0].steps
         assert (step.snapshot.id, step.snapshot.later_files.snapshot) == expected
+
+    last_changes["a6"] = 6 * HOUR + 900
+    with pytest.raises(UnclearChoice, match=r"still being taken at that moment; .* `--at 1970-01-01T06:00:00.900Z`"):
+        plan_without_later_changes(nodes, RestoreRequest(name="shop", at=6 * HOUR + 1), cluster)
 
 
 def test_a_restore_knows_the_highest_timeline_in_the_repository():

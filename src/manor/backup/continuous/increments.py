@@ -20,6 +20,7 @@ from manor.backup.databases import POSTGRES, find_servers
 from manor.backup.model import BackupFailed, BackupSnapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.paused_copy import CannotCopy, is_settled
+from manor.backup.sets import FILES
 from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
 from manor.volumes.pin import VolumePin
@@ -38,6 +39,7 @@ class Increment(msgspec.Struct, frozen=True, kw_only=True):
     rest_s: float = EVERY_S
     obstacle: str = ""
     sequence: int = 0  # of the increment that has that state
+    has_stored_files: bool = False  # it has taken one, of files that may have changed while they were read
 
 
 class _State(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,18 +79,19 @@ def back_up_changes(
         if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
             redis.save(target, pid, only_changes=True)
         fingerprint = _fingerprint(node, target, pin)
+        method = ""
         if is_last or is_lost or fingerprint != state.fingerprint or not fingerprint:
             # The number survives the loss of the state, and a clock that is set back.
             sequence = max(state.sequence + 1, now)
             snapshot = replace(take.describe(node, target), sequence=sequence, gap_since=state.gap_until(now))
             state = _State(fingerprint=fingerprint, sequence=sequence, last=snapshot, inode=target.path.stat().st_ino)
             try:
-                _store(node, target, snapshot, work)
+                method = _store(node, target, snapshot, work)
             except CannotCopy as error:
                 return Increment(rest_s=_rest_after(began_at), obstacle=error.reason)
         rest_s = _rest_after(began_at)
         write_whole(file, msgspec.json.encode(replace(state, checked_at=now_ms(), rest_s=rest_s)))
-    return Increment(protected_until=now, rest_s=rest_s, sequence=state.sequence)
+    return Increment(protected_until=now, rest_s=rest_s, sequence=state.sequence, has_stored_files=method == FILES)
 
 
 def _rest_after(began_at: float) -> float:
@@ -119,11 +122,13 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     return replace(state, sequence=snapshot.sequence, last=None)
 
 
-def _store(node: Node, target: Target, snapshot: BackupSnapshot, work: Path, time: int | None = None) -> None:
+def _store(node: Node, target: Target, snapshot: BackupSnapshot, work: Path, time: int | None = None) -> str:
+    """Return the method."""
     capture = methods.capture_files(target, work, is_saved=True)
     if capture.stream is not None or capture.method == UNSAFE:
         raise CannotCopy("method", "its database is too large or too busy for a short pause")
     take.store(node, target, replace(snapshot, method=capture.method), capture, work, tag=INCREMENT_TAG, time=time)
+    return capture.method
 
 
 def _read_state(file: Path) -> _State:

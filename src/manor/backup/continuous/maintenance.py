@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -109,7 +110,10 @@ def catch_up(node: Node, project: str) -> list[str]:
             continue
         if continuity.every_s <= 2 * increments.EVERY_S and node.target(key).path.exists():
             with contextlib.suppress(BlockingIOError):
-                if increments.back_up_changes(node, key, is_streamable=not continuity.obstacle).protected_until:
+                back_up = partial(increments.back_up_changes, node, key, is_streamable=not continuity.obstacle)
+                if (increment := back_up()).has_stored_files:
+                    increment = back_up()  # confirms that one, or is its witness; see `LaterFiles`
+                if increment.protected_until:
                     current.append(key)
     return current
 

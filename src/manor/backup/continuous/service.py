@@ -179,11 +179,11 @@ class Service:
         if volume.job.is_running and find_request(self._node, key) is not None:  # a restore waits
             volume.job.cancel()
         is_wanted = volume.pin is not None and volume.pin.lock is None and not volume.streamer.is_streaming
-        if is_wanted and volume.job.is_due and not any(other.job.is_running for other in self._volumes.values()):
-            if not is_being_replaced(self._node, key):
-                volume.job.wait_for(_BUSY_RETRY_AFTER_S)
-                back_up = partial(increments.back_up_changes, self._node, key, is_lost=volume.is_increment_lost)
-                volume.job.start(partial(back_up, is_streamable=not volume.streamer.obstacle))
+        is_next = volume.job.is_due and not any(other.job.is_running for other in self._volumes.values())
+        if is_wanted and is_next and not is_being_replaced(self._node, key):
+            volume.job.wait_for(_BUSY_RETRY_AFTER_S)
+            back_up = partial(increments.back_up_changes, self._node, key, is_lost=volume.is_increment_lost)
+            volume.job.start(partial(back_up, is_streamable=not volume.streamer.obstacle))
 
     def _publish(self, key: str, volume: _Volume, progress: Progress | None) -> None:
         continuity = None

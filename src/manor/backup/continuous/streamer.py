@@ -321,9 +321,9 @@ class Streamer:
         last = spool.piece.bases[-1] if spool.piece.bases else None
         is_due = last is None or (has_passed(_BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
         is_receiving = self._receiver is not None and self._receiver.has_received
-        if (is_due or request.exists()) and is_receiving and self._base_job.is_due:
-            if not is_being_replaced(self._node, self._key):
-                self._base_job.start(partial(take_base, self._node, spool.stream))
+        is_wanted = (is_due or request.exists()) and is_receiving
+        if is_wanted and self._base_job.is_due and not is_being_replaced(self._node, self._key):
+            self._base_job.start(partial(take_base, self._node, spool.stream))
 
     def _recent_bases(self, bases: Sequence[Base], new: Base) -> tuple[Base, ...]:
         """Return the bases that the window needs, which includes the last one before it."""
