@@ -8,12 +8,12 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import Final
 
 from msgspec.structs import replace
 
 from manor.backup import databases, inside, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
+from manor.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.backup.continuous.unlogged_files import find_tablespaces
 from manor.backup.continuous.wal_files import Control, list_names, read_control
 from manor.backup.databases import MYSQL, POSTGRES, Server
@@ -26,8 +26,6 @@ from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command, shell_script
 from manor.volumes.replaced import replaced_contents
-
-_OTHER_BACKUP: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -116,7 +114,7 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
         return notes
     failure = f"{service.name.process} does not run on it: {failure}{isolated.quote_last_line(log)}"
     if recovery is not None:
-        remedy = f"deploy the image and settings of that moment, or {_OTHER_BACKUP}"
+        remedy = f"deploy the image and settings of that moment, or {OTHER_BACKUP_REMEDY}"
         raise BackupFailed("method", f"cannot replay the WAL, because {failure}; {remedy}")
     return StagedNotes(login_failure=failure)
 
@@ -133,7 +131,7 @@ def _await_recovery(database: _Database, container: Record, recovery: Recovery, 
     reached = DataDirectory(database.volume, database.directory).fork_position() if has_forked else control.redo
     if reached < recovery.position:
         cause = f"PostgreSQL has ended the replay {recovery.position - reached:,} bytes of WAL too early"
-        raise BackupFailed("method", f"{cause}; {_OTHER_BACKUP}")
+        raise BackupFailed("method", f"{cause}; {OTHER_BACKUP_REMEDY}")
     if has_forked and reached > recovery.end:
         remedy = "remove `restore_command` from the service's command"
         raise BackupFailed("method", f"PostgreSQL has replayed WAL from after the moment; {remedy}")
@@ -145,7 +143,7 @@ def _require_tablespaces(data: Path, directory: str) -> None:
         parts = PurePosixPath(link).parts
         if not any(_has_tablespace(data, "/".join(parts[skipped:])) for skipped in range(1, len(parts))):
             cause = f"at that moment the database had the tablespace {name} in {link!a}, which this backup lacks"
-            raise BackupFailed("method", f"{cause}; {_OTHER_BACKUP}")
+            raise BackupFailed("method", f"{cause}; {OTHER_BACKUP_REMEDY}")
 
 
 def _has_tablespace(data: Path, path: str) -> bool:

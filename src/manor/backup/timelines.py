@@ -19,11 +19,9 @@ from typing import Final
 
 from manor.backup.continuous import wal_files
 from manor.backup.continuous.model import segment_name
-from manor.backup.continuous.wal_files import HISTORY_NAME, SEGMENT_NAME, Control
+from manor.backup.continuous.wal_files import HISTORY_NAME, SEGMENT_NAME, Control, opened_directory
 from manor.backup.databases import POSTGRES, find_servers
 from manor.kernel.files import remove_tree
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
 ISOLATED_VARIABLES: Final = {"POSTGRESQL_PERFORM_RESTORE": "yes"}  # or Bitnami's image deletes the request
 _SETTINGS: Final = "postgresql.auto.conf"
@@ -172,7 +170,7 @@ class DataDirectory:
         return wal_files.list_names(self.volume, f"{self.path}/{directory}")
 
     def _opened(self, directory: str) -> AbstractContextManager[int]:
-        return closing_fd(open_beneath_no_symlinks(self.volume, f"{self.path}/{directory}", os.O_DIRECTORY))
+        return opened_directory(self.volume, f"{self.path}/{directory}")
 
     def _read(self, name: str) -> bytes:
         try:

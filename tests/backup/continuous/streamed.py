@@ -21,6 +21,7 @@ from manor.volumes.disk.volume import Volume
 from tests.backup.places import ROOT
 from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_node import KEY
+from tests.system import releases
 from tests.waiting import NODE_ERRORS, wait_until
 
 SERVICE = """
@@ -64,8 +65,9 @@ class Streamed(Database):
         pin_volume(node)
         request.addfinalizer(self.kill_service)
 
-    def start_service(self, patch=""):
-        words = [sys.executable, "-c", SERVICE, self.node.master.parent, patch]
+    def start_service(self, patch="", release=None):
+        python = sys.executable if release is None else releases.check_out(release) / ".venv/bin/python"
+        words = [python, "-c", SERVICE, self.node.master.parent, patch]
         self.service = subprocess.Popen(words, cwd=ROOT)
 
     def kill_service(self):

@@ -5,7 +5,6 @@ import os
 import pytest
 
 from manor.backup import restore, take
-from manor.backup.continuous import replay
 from manor.backup.model import BackupFailed
 from manor.volumes.disk.volume import Volume
 from tests.backup.continuous.streamed import Streamed
@@ -20,6 +19,7 @@ OTHER_VERSIONS = [
     pytest.param(name, marks=[pytest.mark.backups, pytest.mark.skipif(not SERVERS, reason="no servers")])
     for name in ("postgres11", "postgres18")
 ]
+WITHOUT_HISTORY_FILES = "8edf0a91"
 ARCHIVING = "-c archive_mode=on -c 'archive_command=test ! -f /wal/%f && busybox cp %p /wal/%f'"
 
 
@@ -67,25 +67,39 @@ def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, r
     database.wait_until_covered()
 
 
-@pytest.mark.parametrize("has_history", [True, False])
-def test_a_promoted_database_is_restored_and_streamed_again(machine, node, request, monkeypatch, has_history):  # noqa: F811
+@pytest.mark.parametrize("release", [None, WITHOUT_HISTORY_FILES])
+def test_a_promoted_database_is_restored_and_streamed_again(machine, node, request, release):  # noqa: F811
     database = Streamed(machine, node, request)
     database.restore_from(take.back_up(node, KEY))
     history = node.target(KEY).path / "pg_wal/00000002.history"
     original = history.read_text()
-    database.start_service()
+    database.start_service(release=release)
     database.query("insert into t values (1)")
     database.wait_until_covered()
+    database.kill_service()
     [snapshot] = database.replays()
     machine.stop()
     Volume(node.target(KEY).path).remove()
-    if not has_history:  # as in a backup of 1.0.0
-        monkeypatch.setattr(replay.wal_files, "HISTORY_NAME", replay.wal_files.SEGMENT_NAME)
 
     database.restore_from(snapshot)
     assert (timeline(database), database.rows()) == (3, [0, 1])
-    assert (history.read_text() == original) == has_history
+    assert (history.read_text() == original) == (release is None)
+    database.start_service()
     database.wait_until_covered()
+
+
+def test_the_stream_of_an_earlier_release_goes_on(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service(release=WITHOUT_HISTORY_FILES)
+    database.wait_until_covered()
+    database.query("alter system set statement_timeout = 77000")
+    database.kill_service()
+    database.start_service()
+    database.query("insert into t values (1)")
+    database.wait_until_covered()
+    assert len(database.listing().bases) == 1
+    database.restore_to(None)
+    assert (database.rows(), database.query("show statement_timeout")) == ([0, 1], ["77s"])
 
 
 def test_without_a_deployed_service_the_first_start_recovers(machine, node, request):  # noqa: F811
@@ -132,8 +146,7 @@ def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machi
 
 def test_a_replay_that_writes_outside_the_volume_fails(machine, node, request):  # noqa: F811
     database = Streamed(machine, node, request)
-    unaware = "streamer.has_same_layout = lambda *_: True"  # as 1.0.0 was
-    database.start_service(unaware)
+    database.start_service(release=WITHOUT_HISTORY_FILES)  # which also streams past a new tablespace
     database.wait_until_covered()
     database.query("create tablespace fast location $$/wal$$")
     database.query("alter table t set tablespace fast")

@@ -9,20 +9,18 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager
 from pathlib import Path, PurePosixPath
 from typing import Final
 
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous.file_changes import TOP, Change, Comparison, ListedFile, SnapshotFiles
+from manor.backup.continuous.wal_files import opened_directory
 from manor.backup.history import format_moment
 from manor.backup.model import BackupFailed, BackupSnapshot, LaterFiles
 from manor.backup.node import now_ms
 from manor.backup.restic import Restic, literal_pattern
 from manor.backup.snapshot_trees import permissions
 from manor.kernel.files import remove_tree
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
 _PATTERNS_AT_ONCE: Final = 400  # of up to 4 KiB each, in a command line of 2 MiB
 _PATTERN_RUNS_MAX: Final = 5
@@ -78,7 +76,7 @@ def _make_way(change: Change, data: Path) -> None:
         return
     name = change.path.name
     is_directory = change.file is not None and change.file.type == "dir"
-    with _directory(data, change.path.parent.relative_to(TOP)) as parent:
+    with opened_directory(data, change.path.parent.relative_to(TOP)) as parent:
         with contextlib.suppress(FileNotFoundError):
             if is_directory and stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode):
                 return
@@ -90,8 +88,8 @@ def _make_way(change: Change, data: Path) -> None:
 def _move_in(path: PurePosixPath, file: ListedFile, scratch: Path, data: Path) -> None:
     with (
         contextlib.suppress(FileNotFoundError),
-        _directory(scratch, path.parent) as source,
-        _directory(data, path.parent.relative_to(TOP)) as target,
+        opened_directory(scratch, path.parent) as source,
+        opened_directory(data, path.parent.relative_to(TOP)) as target,
     ):
         if file.type != "file" or os.lstat(path.name, dir_fd=source).st_size == file.size:
             return os.rename(path.name, path.name, src_dir_fd=source, dst_dir_fd=target)
@@ -99,14 +97,10 @@ def _move_in(path: PurePosixPath, file: ListedFile, scratch: Path, data: Path) -
 
 
 def _set_attributes(path: PurePosixPath, directory: ListedFile, scratch: Path, data: Path) -> None:
-    with _directory(data, path.relative_to(TOP)) as target:
+    with opened_directory(data, path.relative_to(TOP)) as target:
         os.fchown(target, directory.uid, directory.gid)
         # Only a directory with downloaded files has them, and not every file system does.
-        with contextlib.suppress(OSError), _directory(scratch, path) as source:
+        with contextlib.suppress(OSError), opened_directory(scratch, path) as source:
             for name in os.listxattr(source):
                 os.setxattr(target, name, os.getxattr(source, name))
         os.fchmod(target, permissions(directory.mode))
-
-
-def _directory(top: Path, path: PurePosixPath) -> AbstractContextManager[int]:
-    return closing_fd(open_beneath_no_symlinks(top, str(path), os.O_DIRECTORY))

@@ -12,14 +12,13 @@ from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous import wal_files
 from manor.backup.continuous.model import Piece, Stream, unbroken_run
 from manor.backup.continuous.repository import WAL_DIRECTORY, list_continuous
+from manor.backup.continuous.wal_files import opened_directory
 from manor.backup.continuous.wal_records import find_cut
 from manor.backup.model import BackupFailed, Recovery, Replay
 from manor.backup.restic import Restic
 from manor.kernel.files import remove_tree
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
-_REMEDY: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
+OTHER_BACKUP_REMEDY: Final = "choose an earlier moment with --at, or a scheduled backup with --snapshot"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +41,7 @@ def _needed_pieces(restic: Restic, replay: Replay) -> list[Piece]:
         if has_moment or 0 < replay.end <= piece.end:
             return run[:count]
     if replay.end or not run:
-        raise BackupFailed("method", f"the planned WAL is no longer in the repository; {_REMEDY}")
+        raise BackupFailed("method", f"the planned WAL is no longer in the repository; {OTHER_BACKUP_REMEDY}")
     return run
 
 
@@ -68,7 +67,7 @@ def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     )
     if not cut.is_at_moment and cut.unbroken_until < max(end, replay.consistent):
         place = stream.segment_name(cut.unbroken_until)
-        raise BackupFailed("method", f"the WAL has a gap in the segment {place}; {_REMEDY}")
+        raise BackupFailed("method", f"the WAL has a gap in the segment {place}; {OTHER_BACKUP_REMEDY}")
     _keep_only(directory, stream, replay.redo, cut.position)
     # The stream's very last record may have been read in the middle of a write.
     position = cut.position if cut.position < end else cut.last_record
@@ -100,7 +99,7 @@ def _add_piece(restic: Restic, piece: Piece, directory: Path, scratch: Path) -> 
 
 def install_wal(wal: FetchedWal, data: Path) -> None:
     """Make the segments the `pg_wal` of a downloaded base."""
-    with closing_fd(open_beneath_no_symlinks(data, wal.stream.directory, os.O_DIRECTORY)) as top:
+    with opened_directory(data, wal.stream.directory) as top:
         with wal_files.opened(data, f"{wal.stream.directory}/global/pg_control") as control:
             status = os.fstat(control)
         # The server decides by these modes whether its group may read the files.

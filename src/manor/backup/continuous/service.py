@@ -39,7 +39,9 @@ _RETRY_AFTER_S: Final = 60.0
 _BUSY_RETRY_AFTER_S: Final = 10.0
 _MAINTAIN_EVERY_S: Final = 3600.0
 _STABLE_AFTER_S: Final = 120.0  # a process that always crashes does not get this old
-_LOST: Final = "the repository has lost a part of it, so it begins again; look for a rule that deletes old files"
+_LOST: Final = BackupFailure(
+    cause="other", text="the repository has lost a part of it, so it begins again; look for a rule that deletes files"
+)
 
 
 @dataclass(slots=True)
@@ -161,7 +163,7 @@ class Service:
             volume.streamer.start_over(_LOST)
         else:
             volume.increment = None
-            volume.increment_failure = BackupFailure(cause="other", text=_LOST)
+            volume.increment_failure = _LOST
             volume.is_increment_lost = True
             volume.job.wait_for(0)
         return _progress(volume, pin)

@@ -112,9 +112,10 @@ class Streamer:
         uploaded = None if self._uploader is None else self._uploader.uploaded
         return uploaded if uploaded is not None and uploaded.bases and uploaded.end >= uploaded.bases[0].end else None
 
-    def start_over(self, cause: str) -> None:
+    def start_over(self, failure: BackupFailure) -> None:
         """Begin a new stream, because the repository cannot restore this one."""
-        self._end_stream(cause)
+        self._end_stream()
+        self._failure = failure
         self.protected_until = None
 
     def look_again(self) -> None:

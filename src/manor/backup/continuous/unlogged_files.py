@@ -21,11 +21,10 @@ from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous import wal_files
 from manor.backup.continuous.file_changes import FILE_CLOCK_LAG_MS
 from manor.backup.continuous.repository import SETTINGS_DIRECTORY
+from manor.backup.continuous.wal_files import opened_directory
 from manor.backup.node import now_ms
 from manor.backup.restic import Restic
 from manor.kernel.files import remove_tree, write_whole
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
 _SERVERS_DIRECTORY: Final = re.compile(r"base|global|pg_\w+|(?i:.*logs?)")
 _SERVERS_FILE: Final = re.compile(
@@ -48,14 +47,14 @@ def survey(volume: Path, directory: str) -> UnloggedFiles:
 
 def find_tablespaces(volume: Path, directory: str) -> dict[str, str]:
     """Return where the link of each tablespace leads, by its OID. Raises OSError."""
-    with closing_fd(open_beneath_no_symlinks(volume, f"{directory}/pg_tblspc", os.O_DIRECTORY)) as links:
+    with opened_directory(volume, f"{directory}/pg_tblspc") as links:
         names = [entry.name for entry in os.scandir(links) if entry.is_symlink()]
         return {name: os.readlink(name, dir_fd=links) for name in names}
 
 
 def _find_settings(volume: Path, directory: str, below: str = "") -> Iterator[tuple[str, os.stat_result]]:
     """Yield the settings in the data directory and one level below it, as in `conf.d/`."""
-    with closing_fd(open_beneath_no_symlinks(volume, f"{directory}/{below}", os.O_DIRECTORY)) as descriptor:
+    with opened_directory(volume, f"{directory}/{below}") as descriptor:
         for entry in list(os.scandir(descriptor)):
             with contextlib.suppress(FileNotFoundError):
                 if entry.is_dir(follow_symlinks=False):
@@ -92,7 +91,7 @@ def copy_settings(volume: Path, directory: str, known: UnloggedFiles, found: Unl
 def _copy(volume: Path, path: str, status: os.stat_result, copy: Path) -> None:
     if not copy.parent.exists():
         copy.parent.mkdir()
-        with closing_fd(open_beneath_no_symlinks(volume, os.path.dirname(path), os.O_DIRECTORY)) as parent:
+        with opened_directory(volume, os.path.dirname(path)) as parent:
             _apply_owner(copy.parent, os.fstat(parent))
     write_whole(copy, wal_files.read_small_file(volume, path), mode=0o600, durable=True)
     _apply_owner(copy, status)
@@ -108,14 +107,10 @@ def install_settings(restic: Restic, snapshot: str, volume: Path, directory: str
     restic.run(["restore", "--no-lock", f"--target={scratch}", "--", snapshot], within_s=TRANSFER_WITHIN_S)
     saved = [PurePosixPath(path) for path, _ in _find_settings(scratch, SETTINGS_DIRECTORY)]
     for path in [PurePosixPath(path) for path, _ in _find_settings(volume, directory)]:
-        with _opened(volume, directory / path.parent) as parent:
+        with opened_directory(volume, directory / path.parent) as parent:
             os.unlink(path.name, dir_fd=parent)
     present = {".", *wal_files.list_names(volume, directory)}
     for path in {path if str(path.parent) in present else path.parent for path in saved}:
-        with _opened(volume, directory / path.parent) as parent:
+        with opened_directory(volume, directory / path.parent) as parent:
             remove_tree(path.name, dir_fd=parent)
             os.rename(scratch / SETTINGS_DIRECTORY / path, path.name, dst_dir_fd=parent)
-
-
-def _opened(volume: Path, directory: PurePosixPath) -> contextlib.AbstractContextManager[int]:
-    return closing_fd(open_beneath_no_symlinks(volume, str(directory), os.O_DIRECTORY))

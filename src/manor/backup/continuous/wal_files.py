@@ -14,7 +14,7 @@ import struct
 from bisect import bisect_left
 from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Final
 
 from manor.backup.continuous.model import Stream
@@ -72,9 +72,14 @@ def opened(top: Path, path: str) -> Iterator[int]:
         yield descriptor
 
 
+def opened_directory(top: Path, path: str | PurePath) -> contextlib.AbstractContextManager[int]:
+    """Return a context with the descriptor of a directory. Raises OSError."""
+    return closing_fd(open_beneath_no_symlinks(top, str(path), os.O_DIRECTORY))
+
+
 def list_names(top: Path, directory: str) -> list[str]:
     """Return the sorted names in a directory. Raises OSError."""
-    with closing_fd(open_beneath_no_symlinks(top, directory, os.O_DIRECTORY)) as descriptor:
+    with opened_directory(top, directory) as descriptor:
         return sorted(os.listdir(descriptor))
 
 
