@@ -162,11 +162,18 @@ class Site:
         def is_receiving():
             return self.database.query("select 1 from pg_stat_replication where state = 'streaming'")
 
+        def has_base():
+            """Look on the nodes first, because listing the repository in a loop would take the CPU from the base."""
+            spools = (self.cluster.file(node, f"/var/lib/manor/backup/volumes/{DATA}") for node in self.cluster.names)
+            states = (json.loads(file.read_text()) for spool in spools for file in spool.glob("streams/*/state.json"))
+            return any(base["time"] > since for state in states for base in state["piece"]["bases"])
+
         def covering_spans():
             spans = self.spans()
             return any(span["method"] == "wal" and span["since"] > since for span in spans) and spans
 
         wait_until(is_receiving, "a receiver of the WAL", WITHIN_S, tolerate=OSError)
+        wait_until(has_base, "a new base", WITHIN_S, tolerate=OSError)
         return wait_until(covering_spans, "a new span of WAL", WITHIN_S, tolerate=NODE_ERRORS)
 
     def await_coverage(self):

@@ -116,13 +116,15 @@ class Trial:
         timeline = site.timeline()
         yield from oracle.check_timeline(timeline, self._timelines)
         self._timelines.append(timeline)
-        if left_out := [volume for volume in VOLUMES if volume not in promises]:
+        volumes = VOLUMES if moment.last >= self._covered_since else [DATA]  # an advised moment can be that early
+        if left_out := [volume for volume in volumes if volume not in promises]:
             yield Wrong("volume not restored", f"the plan names no moment for {left_out[0]}")
             return
         if promises[DATA].reaches.last < moment.first and not self._is_first_release:
             yield Wrong("gap not refused", f"the database reaches {promises[DATA].reaches}")
         yield from oracle.check_database(site.database.ledger, rows, moment, promises[DATA])
-        yield from oracle.check_files(site.uploads.ledger, files, moment, promises[UPLOADS], self.moves[UPLOADS])
+        if UPLOADS in promises:
+            yield from oracle.check_files(site.uploads.ledger, files, moment, promises[UPLOADS], self.moves[UPLOADS])
 
     def _falls_short(self, moment, output):
         promise = read_promises(output).get(DATA)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, Literal
 
 import msgspec
@@ -147,14 +148,19 @@ def is_selected(key: str, name: str | None) -> bool:
 
 def plan_restore(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     """Return which backup replaces each volume, and where. Raises NoBackup, UnclearChoice, ManorError."""
+    return plan_or_advise(request, partial(plan_without_advice, facts=facts))
+
+
+def plan_or_advise(request: RestoreRequest, plan: Callable[[RestoreRequest], RestorePlan]) -> RestorePlan:
+    """Return a plan, or refuse a moment that is not covered with the nearest ones that can be planned."""
     try:
-        return _plan(request, facts)
+        return plan(request)
     except UnsavedContent as refusal:
-        advice = describe_nearest_moments(refusal, lambda moment: _plan(replace(request, at=moment), facts))
+        advice = describe_nearest_moments(refusal, lambda moment: plan(replace(request, at=moment)))
         raise UnclearChoice(f"{refusal}; {advice}") from None
 
 
-def _plan(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
+def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> RestorePlan:
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from manor.backup.history import UnclearChoice, format_moment
 from manor.backup.model import END_OF_TIME_MS, BackupSnapshot
 from manor.backup.protocol import Request
-from manor.backup.restore_plan import ClusterFacts, NoBackup, RestorePlan, RestoreRequest, RestoreStep, plan_restore
+from manor.backup.restore_plan import (
+    ClusterFacts,
+    NoBackup,
+    RestorePlan,
+    RestoreRequest,
+    RestoreStep,
+    plan_or_advise,
+    plan_without_advice,
+)
 from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes
 
@@ -15,41 +21,50 @@ from manor.volume_operations.backup_nodes import BackupNodes
 def plan_without_later_changes(
     nodes: BackupNodes, request: RestoreRequest, facts: ClusterFacts
 ) -> tuple[RestorePlan, ClusterFacts]:
-    """Plan the restore, and again if a backup was still reading files at the moment, now dated by its last change."""
-    checked: set[str] = set()
-    plan = plan_restore(request, facts)
-    while late := list(_find_later_changes(nodes, request, plan, checked)):
-        facts = facts.with_times({step.snapshot.id: time for step, time in late if step.snapshot is not None})
-        try:
-            plan = plan_restore(request, facts)
-        except NoBackup:
-            plan = RestorePlan()
-        for step, time in late:
-            if not any(other.volume == step.volume and other.snapshot for other in plan.steps):
-                raise UnclearChoice(
-                    f"the first backup of {step.volume} was still being taken at that moment;"
-                    f" the nearest that you can restore is `--at {format_moment(time)}`"
-                )
-    return plan, facts
+    """Return a plan, and the facts with the times that it has corrected. Raises like `plan_restore`."""
+    planner = _Planner(nodes, facts)
+    return plan_or_advise(request, planner.plan), planner.facts
 
 
-def _find_later_changes(
-    nodes: BackupNodes, request: RestoreRequest, plan: RestorePlan, checked: set[str]
-) -> Iterator[tuple[RestoreStep, int]]:
-    """Yield the steps whose backup has a change from after the moment, with its time. Add their ids to `checked`."""
-    for step in plan.steps:
+class _Planner:
+    def __init__(self, nodes: BackupNodes, facts: ClusterFacts) -> None:
+        self.facts = facts
+        self._nodes = nodes
+        self._last_changes: dict[str, int] = {}  # by the id of a snapshot
+
+    def plan(self, request: RestoreRequest) -> RestorePlan:
+        """Plan, and again if a backup was still reading files at the moment, now dated by its last change."""
+        plan = plan_without_advice(request, self.facts)
+        while late := self._find_late(plan, request):
+            self.facts = self.facts.with_times({id: self._last_changes[id] for id in late.values()})
+            try:
+                plan = plan_without_advice(request, self.facts)
+            except NoBackup:
+                plan = RestorePlan()
+            for key in late.keys() - {step.volume for step in plan.steps if step.snapshot}:
+                nearest = f"the nearest that you can restore is `--at {format_moment(self._last_changes[late[key]])}`"
+                raise UnclearChoice(f"the first backup of {key} was still being taken at that moment; {nearest}")
+        return plan
+
+    def _find_late(self, plan: RestorePlan, request: RestoreRequest) -> dict[str, str]:
+        """Return the ids of the planned backups that have a change from after the moment, by volume."""
+        return {step.volume: step.snapshot.id for step in plan.steps if step.snapshot and self._is_late(step, request)}
+
+    def _is_late(self, step: RestoreStep, request: RestoreRequest) -> bool:
         snapshot = step.snapshot
-        if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None or snapshot.id in checked:
-            continue
-        checked.add(snapshot.id)
+        if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None:
+            return False
+        if snapshot.id not in self._last_changes:
+            self._last_changes[snapshot.id] = self._fetch_last_change(step)
+        return self._last_changes[snapshot.id] > max(moment, snapshot.recorded_time)
+
+    def _fetch_last_change(self, step: RestoreStep) -> int:
         try:
-            changed_at = nodes.call(step.node, Request(operation="last-change", snapshot=snapshot)).last_change
+            return self._nodes.call(step.node, Request(operation="last-change", snapshot=step.snapshot)).last_change
         except NodeTooOld:
             risk = f"{step.volume} may get files from after the moment"
-            nodes.transfer.say(f"warning: {step.node} has an older manor, so {risk}; run `manor setup` first")
-            continue
-        if changed_at > moment:
-            yield step, changed_at
+            self._nodes.transfer.say(f"warning: {step.node} has an older manor, so {risk}; run `manor setup` first")
+            return 0
 
 
 def _moment_of_files(snapshot: BackupSnapshot, request: RestoreRequest) -> int | None:

@@ -264,6 +264,16 @@ def test_an_increment_that_was_still_being_taken_at_the_moment_only_completes_th
         plan_without_later_changes(nodes, RestoreRequest(name="shop", at=6 * HOUR + 1), cluster)
 
 
+def test_no_advised_moment_falls_inside_the_first_increment_of_new_content():
+    old = create(MEDIA, "a", HOUR)
+    new = begin_generation(old, Event.FILLED, "a", 10 * HOUR)
+    cluster = facts([], {MEDIA: new}, continuous=Listing(increments=[increment(6, old), increment(13, new)]))
+    last_changes = {"a6": 5 * HOUR, "a13": 13 * HOUR + 4500}
+    nodes = SimpleNamespace(call=lambda _, request: Response(last_change=last_changes[request.snapshot.id]))
+    with pytest.raises(UnclearChoice, match="or `--at 1970-01-01T13:00:04Z`"):
+        plan_without_later_changes(nodes, RestoreRequest(name="shop", at=12 * HOUR), cluster)
+
+
 def test_a_restore_knows_the_highest_timeline_in_the_repository():
     listing = joined(streamed("s", 5, 20), streamed("t", 22, 30))
     listing.pieces[-1] = replace(listing.pieces[-1], stream=replace(listing.pieces[-1].stream, timeline=4))
@@ -414,6 +424,10 @@ def test_the_plan_says_how_old_the_settings_may_be_if_they_changed_unseen_around
     described = [describe_step(plan(cluster, at=hour * HOUR).steps[0], cluster, None) for hour in (7, 8, 9)]
     line = "except:   a settings file that has changed again since may be as old as 1970-01-01T07:00:00Z"
     assert [line in text for text in described] == [False, True, False]
+
+    listing.pieces[-1] = replace(listing.pieces[-1], settings_until=19 * HOUR)
+    unsaved = [moments.candidates(listing, at)[0].replay.settings_until for at in (19 * HOUR, 20 * HOUR, None)]
+    assert unsaved == [None, 19 * HOUR, 19 * HOUR]
 
 
 def test_increments_are_thinned_with_age():

@@ -3,11 +3,12 @@
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from manor.backup import drill, on_node
-from manor.backup.continuous import moments
+from manor.backup.continuous import maintenance, moments
 from manor.backup.continuous.postgres_server import find_server
 from manor.backup.continuous.wal_files import read_control
 from manor.backup.protocol import Request
@@ -41,6 +42,24 @@ def test_the_settings_are_those_of_the_moment(machine, node, request):  # noqa: 
     assert (volume / "pg_hba.conf").stat().st_uid == (volume / "PG_VERSION").stat().st_uid != 0
     assert {"old.crt", "conf.d", "server.log"}.intersection(os.listdir(volume)) == {"conf.d"}
     assert len(database.listing().bases) <= database.generation
+
+
+def test_a_restore_gets_all_writes_as_soon_as_the_repository_is_back(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request)
+    database.start_service("from manor.backup.continuous import uploader; uploader.UPLOAD_EVERY_S = 3600")
+    database.wait_until_covered()
+    repository = Path(node.config().repository.location)
+    repository.rename(repository.with_name("away"))
+    for number in range(1, 7):  # more changes than a node keeps for an upload
+        database.query(f"alter system set statement_timeout = {number}0000")
+        maintenance.upload_wal(node, "shop")
+    wait_until(lambda: "the repository does not exist" in (problems(database) or ""), "the problem")
+    repository.with_name("away").rename(repository)
+    database.query("insert into t values (1)")
+    moment = database.moment()
+    database.wait_until_covered()
+    database.restore_to(moment)
+    assert database.rows() == [0, 1]
 
 
 def test_a_new_tablespace_ends_the_stream_before_it(machine, node, request):  # noqa: F811

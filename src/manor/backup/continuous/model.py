@@ -61,6 +61,7 @@ class Piece(msgspec.Struct, frozen=True, kw_only=True):
     until: int = 0  # by `end`, the stream has all that the server had written at this time
     bases: tuple[Base, ...] = ()  # the stream's recent ones
     settings_at: int = 0  # the time of its last `Settings`
+    settings_until: int | None = None  # when they were last seen like that, if a change is yet to be saved
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):

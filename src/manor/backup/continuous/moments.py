@@ -40,6 +40,7 @@ class _Reach(NamedTuple):
     until: int
     latest: int
     end: int  # the position in the WAL
+    settings_until: int | None  # see `Piece`
 
 
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
@@ -57,9 +58,10 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
     """Return a base with its replay, which ends where it is planned, whatever is uploaded afterwards."""
     moment = None if at is None or at == END_OF_TIME_MS else min(at, reach.latest)
     changes = listing.settings_after(reach.snapshot, stream)
-    settings = [one.id for one in changes if moment is None or one.time <= moment]
-    unseen = (one.unchanged_until for one in changes if moment is not None and one.unchanged_until < moment < one.time)
-    settings_until = next(unseen, None)
+    wanted = END_OF_TIME_MS if moment is None else moment
+    settings = [one.id for one in changes if one.time <= wanted]
+    seen_until = next((one.unchanged_until for one in changes if one.time > wanted), reach.settings_until)
+    is_seen = seen_until is None or seen_until >= wanted
     replay = Replay(
         stream=stream.id,
         redo=reach.base.redo,
@@ -68,7 +70,7 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
         moment=moment,
         end=reach.end,
         settings=settings[-1] if settings else "",
-        settings_until=None if settings_until is None else max(settings_until, reach.snapshot.time),
+        settings_until=None if is_seen else max(seen_until or 0, reach.snapshot.time),
     )
     return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
 
@@ -142,7 +144,8 @@ def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]
         run = unbroken_run(pieces, base.redo)
         if run and run[-1].end >= base.end:
             until = max(run[-1].until, base.time)
-            yield _Reach(base, snapshot, until, max(until, *(piece.until for piece in run)), run[-1].end)
+            latest = max(until, *(piece.until for piece in run))
+            yield _Reach(base, snapshot, until, latest, run[-1].end, run[-1].settings_until)
 
 
 def spans(listing: Listing) -> list[Span]:

@@ -81,13 +81,13 @@ class Spool:
         return self.directory / "settings"
 
     def add_settings(self, copy: Path, since: int, unlogged: UnloggedFiles) -> None:
-        """Take over a copy of the settings, which were last seen unchanged at the time that the stream has reached."""
-        kept = self.settings_directory / f"{since}-{self.piece.until}"
+        """Take over a copy of the settings as they have been since a time."""
+        kept = self.settings_directory / f"{since}-{self.piece.settings_until or 0}"
         remove_tree(kept)
         copy.rename(kept)
         sync_directory(self.settings_directory)
         self.unlogged = unlogged
-        self.piece = replace(self.piece, settings_at=since)
+        self.piece = replace(self.piece, settings_at=since, settings_until=None)
 
     def unsent_settings(self) -> dict[Path, Settings]:
         """Return the directories of the saved settings, oldest first."""

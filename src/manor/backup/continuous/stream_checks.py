@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.backup import dumps
 from manor.backup.continuous import unlogged_files, wal_files
 from manor.backup.continuous.spool import Spool
@@ -33,15 +35,16 @@ def has_same_layout(spool: Spool, target: Target, found: UnloggedFiles) -> bool:
     return found.tablespaces == known.tablespaces and dumps.file_beside(target.path, spool.stream.directory) is None
 
 
-def keep_settings(spool: Spool, target: Target, found: UnloggedFiles) -> bool:
-    """Save the settings if they have changed. Return False if that has to wait."""
+def keep_settings(spool: Spool, target: Target, found: UnloggedFiles) -> None:
+    """Save the settings if they have changed. While that has to wait, the stream says since when it lacks them."""
     known = spool.unlogged or UnloggedFiles(tablespaces=found.tablespaces)
     if found == known:
-        return True
-    if len(spool.unsent_settings()) >= _UNSENT_SETTINGS_MAX:
-        return False
-    copy = spool.settings_directory / "unfinished"
-    since = unlogged_files.copy_settings(target.path, spool.stream.directory, known, found, copy)
-    if since is not None:
-        spool.add_settings(copy, since, found)
-    return since is not None
+        spool.piece = replace(spool.piece, settings_until=None)
+        return
+    if spool.piece.settings_until is None:
+        spool.piece = replace(spool.piece, settings_until=spool.piece.until)
+    if len(spool.unsent_settings()) < _UNSENT_SETTINGS_MAX:
+        copy = spool.settings_directory / "unfinished"
+        since = unlogged_files.copy_settings(target.path, spool.stream.directory, known, found, copy)
+        if since is not None:
+            spool.add_settings(copy, since, found)

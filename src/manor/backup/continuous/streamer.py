@@ -218,8 +218,7 @@ class Streamer:
             if not has_same_layout(spool, target, found):
                 spool.cut_back(before)  # the server logs a new tablespace after it has made the link
                 return False
-            if not keep_settings(spool, target, found):
-                self._server_ends.clear()  # the stream covers no later moment until they are saved
+            keep_settings(spool, target, found)
         while self._server_ends and self._server_ends[0][1] <= spool.piece.end:
             spool.piece = replace(spool.piece, until=self._server_ends.popleft()[0])
         return True
@@ -346,13 +345,15 @@ class Streamer:
             if not request.exists():
                 return False
             self._catch_up = now_ms(), time.monotonic()
+            for waiting in (*self._ended, uploader):  # the repository may be back
+                waiting.try_again()
         piece = uploader.spool.piece
         wanted, since = self._catch_up
         if piece.until < wanted and time.monotonic() - since > _CAUGHT_UP_WITHIN_S:  # it receives no more
             wanted = piece.until
             self._catch_up = wanted, since
         is_done = not piece.bases or (uploader.uploaded is not None and uploader.uploaded.until >= wanted)
-        if uploader.failure is not None or (is_done and not self._ended):
+        if uploader.has_just_failed or (is_done and not self._ended):
             self._catch_up = None
             request.unlink(missing_ok=True)
             return False

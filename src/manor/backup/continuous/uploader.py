@@ -33,12 +33,14 @@ class Uploader:
     Attributes:
         uploaded: the last piece that this process has stored.
         failure: that of the last attempt.
+        has_just_failed: an attempt has, and nobody has asked for another since.
     """
 
     def __init__(self, node: Node, spool: Spool) -> None:
         self.spool = spool
         self.uploaded: Piece | None = None
         self.failure: BackupFailure | None = None
+        self.has_just_failed = False
         self._node = node
         self._job = Job(Outcome[Piece])
         self._dropped_at = time.monotonic()
@@ -58,13 +60,17 @@ class Uploader:
         self._has_ended = True
         self.hurry()
 
+    def try_again(self) -> None:
+        self.has_just_failed = False
+
     def hurry(self) -> None:
-        if self.failure is None:
+        if not self.has_just_failed:
             self._job.wait_for(0)
 
     def collect(self) -> None:
         if (outcome := self._job.collect()) is not None:
             self.failure = outcome.failure
+            self.has_just_failed = outcome.failure is not None
             if outcome.result is not None:
                 self.uploaded = outcome.result
                 self._drop_uploaded(outcome.result)
