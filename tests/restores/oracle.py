@@ -58,7 +58,7 @@ def check_files(ledger, state, requested, promise, moves=()):
     for path in sorted(set(state).union(*exact)):
         value = state.get(path)
         is_excused = has_moved or not changed.isdisjoint([path, *map(str, PurePosixPath(path).parents)])
-        is_excused |= not promise.has_deletions and any(path not in other for other in exact)
+        is_excused |= any(path not in other for other in exact)  # what was deleted may come back
         if any(value == other.get(path) for other in (older if is_excused else exact)):
             continue
         if value is None:

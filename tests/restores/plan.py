@@ -30,7 +30,6 @@ class Promise:
 
     reaches: Moment
     oldest: int | None = None
-    has_deletions: bool = True  # otherwise a deleted file may be as old too
 
 
 def read_promises(output):
@@ -39,10 +38,7 @@ def read_promises(output):
     for volume, paragraph in re.findall(r"(?m)^(\S+/\S+) on \S+\n((?:  .*\n)+)", output):
         if reaches := re.search(rf"reaches: +({_TIME})", paragraph):
             oldest = re.search(rf"(?:may be as old as|except the files that were written after) ({_TIME})", paragraph)
-            has_deletions = "a file that was deleted" not in paragraph
-            promises[volume] = Promise(
-                Moment.parse(reaches[1]), oldest and Moment.parse(oldest[1]).first, has_deletions
-            )
+            promises[volume] = Promise(Moment.parse(reaches[1]), oldest and Moment.parse(oldest[1]).first)
     return promises
 
 

@@ -84,6 +84,9 @@ def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
     else:
         size = plan_download(node.restic(), snapshot).needed_bytes
         loaded = snapshot.size or size
+    if snapshot.later_files is not None:
+        restic = node.restic()
+        size += max(0, restic.restored_size(snapshot.later_files.snapshot) - restic.restored_size(snapshot.id))
     if snapshot.replay is not None:
         size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
     return size + loaded if snapshot.is_dump else size

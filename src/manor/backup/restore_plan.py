@@ -530,8 +530,7 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_continuous:
         reach = ", since when it has not changed" if _is_unchanged_since(snapshot, facts) else ""
         if snapshot.later_files is not None:
-            subject = "a file that" if snapshot.later_files.witness else "a file that was deleted or"
-            reach = _describe_older(subject, snapshot.time)
+            reach = _describe_older("a file that was deleted or", snapshot.time)
         elif snapshot.replay is not None and snapshot.replay.settings_until is not None:
             reach = _describe_older("a settings file that", snapshot.replay.settings_until)
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"

@@ -72,7 +72,7 @@ def download(restic: Restic, snapshot: BackupSnapshot, target: Path) -> None:
     if plan.may_have_holes:
         for _, _, names, directory in os.fwalk(target):
             for name in names:
-                _dig_holes(name, directory)
+                dig_holes(name, directory)
 
 
 def _plan_streaming(restic: Restic, snapshot: BackupSnapshot, length: int) -> Download:
@@ -145,7 +145,7 @@ def _apply_metadata(descriptor: int, entry: TreeEntry) -> None:
     os.utime(descriptor, (entry.mtime.timestamp(), entry.mtime.timestamp()))
 
 
-def _dig_holes(name: str, directory: int) -> None:
+def dig_holes(name: str, directory: int) -> None:
     """Turn a file's zeros into holes. A failure only costs space."""
     status = os.lstat(name, dir_fd=directory)
     if not stat.S_ISREG(status.st_mode) or status.st_size < BLOCK_BYTES:

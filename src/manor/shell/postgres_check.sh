@@ -7,6 +7,7 @@ has_extension() { holds "not pg_is_in_recovery() from pg_available_extensions wh
 if command -v pg_amcheck >/dev/null && has_extension; then
     echo pg_amcheck
     export PGOPTIONS='-c statement_timeout=0 -c default_transaction_read_only=off'
+    PGOPTIONS="$PGOPTIONS -c synchronous_commit=local" # the isolated copy has no standby
     exec pg_amcheck --no-password --all --install-missing --heapallindexed
 fi
 command -v pg_dumpall >/dev/null || unavailable

@@ -8,6 +8,7 @@ for PGUSER in "$PGUSER" "${1:-postgres}" postgres ''; do
     if is_superuser 2>/dev/null; then break; fi
 done
 export PGOPTIONS='-c log_statement=none -c log_min_error_statement=panic -c default_transaction_read_only=off'
+PGOPTIONS="$PGOPTIONS -c synchronous_commit=local" # the isolated copy has no standby
 set_password() {
     [ -n "$2" ] || return 0
     sql -d template1 -v role="$1" <<SQL

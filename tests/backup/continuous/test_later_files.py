@@ -85,10 +85,26 @@ def test_what_was_not_changed_again_is_as_at_the_moment(node, between, monkeypat
         rmdir quiet/kind; echo 4 > quiet/kind; echo 5 > quiet/$'d\xe8j\xe0'""",
         r"echo 6 | tee busy/after $'caf\xe8'",
     )
-    assert fetched(node, order) == tree
+    restored = fetched(node, order)
+    assert tree.items() <= restored.items()
+    assert restored.keys() - tree.keys() == {"quiet/gone", "quiet/old", "quiet/old/file", "quiet/d\udce9j\udce0"}
 
-    unwitnessed = fetched(node, replace(order, later_files=replace(order.later_files, witness="")))
-    assert unwitnessed.keys() - tree.keys() == {"quiet/gone", "quiet/old", "quiet/old/file", "quiet/d\udce9j\udce0"}
+
+def test_a_deleted_file_stays_deleted_if_nothing_has_changed_since(node, between):  # noqa: F811
+    order, tree = between(r"mkdir old; touch gone old/file $'\xe9'", r"rm gone; mv old new; mv $'\xe9' $'\xe8'", ":")
+    assert fetched(node, order) == tree
+    assert "gone" in fetched(node, replace(order, later_files=replace(order.later_files, witness="")))
+
+
+def test_a_file_that_was_moved_before_the_moment_and_deleted_after_it_is_at_its_old_place(node, between):  # noqa: F811
+    order, _ = between("mkdir inbox done; echo text > inbox/contract", "mv inbox/contract done/", "rm done/contract")
+    assert fetched(node, order)["inbox/contract"][2] == "text\n"
+
+
+def test_a_later_file_is_measured_and_gets_its_holes(node, between, tmp_path):  # noqa: F811
+    order, _ = between("touch first", "truncate -s 8M sparse; echo z >> sparse", ":")
+    assert restore.measure(node, order, "").needed > 8 << 20
+    assert (restore.fetch(node, order, tmp_path / "fetched").data / "sparse").stat().st_blocks * 512 < 1 << 20
 
 
 def test_a_restore_fails_if_it_differs_from_its_order(node, between, monkeypatch):  # noqa: F811

@@ -248,7 +248,6 @@ def test_deletions_need_a_witness_from_after_the_next_increment(hours, current, 
     cluster = facts([], {MEDIA: pin()}, continuous=Listing(increments=list(map(increment, hours))), current=current)
     [step] = plan(cluster, at=12 * HOUR).steps
     assert step.snapshot.later_files.witness == witness
-    assert ("was deleted" in describe_step(step, cluster, None)) == (not witness)
 
 
 def test_an_increment_that_was_still_being_taken_at_the_moment_only_completes_the_one_before():
@@ -428,6 +427,9 @@ def test_the_plan_says_how_old_the_settings_may_be_if_they_changed_unseen_around
     listing.pieces[-1] = replace(listing.pieces[-1], settings_until=19 * HOUR)
     unsaved = [moments.candidates(listing, at)[0].replay.settings_until for at in (19 * HOUR, 20 * HOUR, None)]
     assert unsaved == [None, 19 * HOUR, 19 * HOUR]
+
+    listing.pieces[-1] = replace(listing.pieces[-1], settings_until=None, settings_at=15 * HOUR)  # which are lost
+    assert moments.candidates(listing, 16 * HOUR)[0].replay.settings_until == 9 * HOUR
 
 
 def test_increments_are_thinned_with_age():

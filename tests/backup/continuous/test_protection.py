@@ -100,7 +100,8 @@ def test_a_lost_snapshot_is_a_problem_until_a_new_base(machine, node, request, k
 
 
 def test_a_manual_backup_starts_a_base_and_a_drill_sets_the_logins(machine, node, request):  # noqa: F811
-    database = Streamed(machine, node, request, variables="POSTGRES_USER: shop, POSTGRES_PASSWORD: one")
+    variables = "POSTGRES_USER: shop, POSTGRES_PASSWORD: one"
+    database = Streamed(machine, node, request, settings="-c synchronous_standby_names=absent", variables=variables)
     database.start_service()
     database.wait_until_covered()
     on_node.perform(node, Request(operation="back-up", volume=KEY))
@@ -133,6 +134,14 @@ def test_a_power_loss_keeps_what_was_received_and_not_yet_uploaded(machine, node
     assert len(moments.spans(database.listing())) == 1
     database.restore_to(moment)
     assert database.rows() == [0, 1, 2]
+
+
+def test_a_standby_gets_increments(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="").replace("exec", "touch standby.signal; exec")
+    database = Streamed(machine, node, request, start)
+    database.start_service("increments.EVERY_S = 1")
+    wait_until(lambda: database.listing().increments, "an increment", tolerate=NODE_ERRORS)
+    assert "it is a standby" in database.continuity().obstacle
 
 
 def test_a_server_in_single_user_mode_is_not_blamed_for_refusing(machine, node, request):  # noqa: F811

@@ -3,6 +3,8 @@
 Programs set a file's mtime at will, but not its ctime, which any write, chmod, link or rename moves to the present. So
 an entry of the later backup whose ctime is before the moment was just like that at the moment, in its directory.
 That directory may have been renamed since. Whatever is not proved stays as in the earlier backup.
+
+A name that is gone proves less: the file may have been moved to a place from which it was deleted after the moment.
 """
 
 from __future__ import annotations
@@ -106,7 +108,7 @@ class SnapshotFiles:
         return self._trees.entry(path).inode
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(kw_only=True)
 class Comparison:
     """`witness` shows the volume as it was after `later` had ended."""
 
@@ -130,7 +132,7 @@ class Comparison:
         changes = [Change(path, file)] if is_new or self._is_settled(file) else []
         children = self.later.children(path)
         deleted = sorted(self.earlier.children(path).keys() - children.keys())
-        if deleted and self._is_settled(file) and self._was_read_whole(path, file):
+        if deleted and self._is_unchanged_since:
             changes += [Change(path / name, None) for name in deleted]
         for name, child in children.items():
             below = self._changes_at(path / name, child)
@@ -146,7 +148,11 @@ class Comparison:
         earlier = self.earlier.find(path)
         return earlier is not None and earlier.type == "dir" and self.earlier.inode(path) == self.later.inode(path)
 
-    def _was_read_whole(self, path: PurePosixPath, directory: ListedFile) -> bool:
-        """Return whether nothing was deleted from a directory while restic read it, which records its ctime first."""
-        afterwards = None if self.witness is None else self.witness.find(path)
-        return afterwards is not None and afterwards.ctime == directory.ctime
+    @cached_property
+    def _is_unchanged_since(self) -> bool:
+        """Whether nothing at all has changed since the moment.
+
+        `later` cannot show that: restic records a directory's ctime first, and then skips what is deleted meanwhile.
+        """
+        snapshots = (self.later, self.witness)
+        return all(one is not None and all(map(self._is_settled, one.top.walk())) for one in snapshots)

@@ -20,10 +20,12 @@ from manor.backup.model import BackupFailed, BackupSnapshot, LaterFiles
 from manor.backup.node import now_ms
 from manor.backup.restic import Restic, literal_pattern
 from manor.backup.snapshot_trees import permissions
+from manor.backup.sparse_files import dig_holes
 from manor.kernel.files import remove_tree
 
 _PATTERNS_AT_ONCE: Final = 400  # of up to 4 KiB each, in a command line of 2 MiB
 _PATTERN_RUNS_MAX: Final = 5
+_SPARSE_BYTES_MIN: Final = 1 << 20  # each such file costs a process
 
 
 def last_change(restic: Restic, snapshot: BackupSnapshot) -> int:
@@ -92,6 +94,8 @@ def _move_in(path: PurePosixPath, file: ListedFile, scratch: Path, data: Path) -
         opened_directory(data, path.parent.relative_to(TOP)) as target,
     ):
         if file.type != "file" or os.lstat(path.name, dir_fd=source).st_size == file.size:
+            if file.size >= _SPARSE_BYTES_MIN:
+                dig_holes(path.name, source)
             return os.rename(path.name, path.name, src_dir_fd=source, dst_dir_fd=target)
     raise BackupFailed("other", f"restic has not restored {str(path.relative_to(TOP))!a}; repeat the command")
 

@@ -57,11 +57,7 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
 def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) -> BackupSnapshot:
     """Return a base with its replay, which ends where it is planned, whatever is uploaded afterwards."""
     moment = None if at is None or at == END_OF_TIME_MS else min(at, reach.latest)
-    changes = listing.settings_after(reach.snapshot, stream)
-    wanted = END_OF_TIME_MS if moment is None else moment
-    settings = [one.id for one in changes if one.time <= wanted]
-    seen_until = next((one.unchanged_until for one in changes if one.time > wanted), reach.settings_until)
-    is_seen = seen_until is None or seen_until >= wanted
+    settings, settings_until = _settings_at(listing, stream, reach, END_OF_TIME_MS if moment is None else moment)
     replay = Replay(
         stream=stream.id,
         redo=reach.base.redo,
@@ -69,10 +65,24 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
         base_time=reach.snapshot.time,
         moment=moment,
         end=reach.end,
-        settings=settings[-1] if settings else "",
-        settings_until=None if is_seen else max(seen_until or 0, reach.snapshot.time),
+        settings=settings,
+        settings_until=settings_until,
     )
     return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
+
+
+def _settings_at(listing: Listing, stream: Stream, reach: _Reach, moment: int) -> tuple[str, int | None]:
+    """Return the id of the settings to put over a base, and until when they are known if that is before the moment."""
+    changes = listing.settings_after(reach.snapshot, stream)
+    last = next((one for one in reversed(changes) if one.time <= moment), None)
+    following = next((one for one in changes if one.time > moment), None)
+    since = reach.snapshot.time if last is None else last.time
+    until = END_OF_TIME_MS if following is None else following.time
+    known_until = reach.settings_until if following is None else following.unchanged_until
+    if any(since < piece.settings_at < until for piece in listing.pieces if piece.stream.id == stream.id):
+        known_until = since  # the repository has lost a change
+    is_known = known_until is None or known_until >= moment
+    return "" if last is None else last.id, None if is_known else max(known_until or 0, since)
 
 
 def with_all_wal(planned: BackupSnapshot, listing: Listing) -> BackupSnapshot:

@@ -252,17 +252,18 @@ class Streamer:
 
     def _connect(self, target: Target, pin: VolumePin) -> None:
         self.is_server_absent = False
-        if (server := find_server(target)) is None:
-            self.is_server_absent = True
-            self._refused_since = None
-            return
         try:
+            if (server := find_server(target)) is None:
+                self.is_server_absent = True
+                self._refused_since = None
+                return
             if self._uploader is not None:
                 self._require_continuity(self._uploader.spool, target, server)
             if self._uploader is None and pin.lock is None:
                 self._begin_stream(target, pin, server)
         except CannotStream as error:
             self._give_up(str(error))
+            return
         if self._uploader is not None:
             self._uploader.spool.add_histories(wal_files.read_histories(target.path, server.directory))
             self._receiver = Receiver(target, server.container, self._uploader.spool)
