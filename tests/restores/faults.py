@@ -15,12 +15,21 @@ from tests.waiting import wait_until
 
 _LATE_MS = 3000
 # Superseded pieces of WAL are kept for ten minutes. No moment needs them, so they may as well go at once.
-_FORGET = """
+_FORGET = "forget_expired(node, now_ms() + 900_000)"
+_PRUNE = "node.restic().run_unlocking(['prune', '--quiet'])"
+# Only its own node can tell that a killed restic's lock is stale, and after a reboot even that may not.
+_UNLOCK = "node.restic().run(['unlock'])"
+_ON_NODE = """
 from manor.backup.continuous.maintenance import forget_expired
+from manor.backup.model import BackupFailed
 from manor.backup.node import Node, now_ms
-forget_expired(Node(), now_ms() + 900_000)
+node = Node()
+try:
+    {}
+except BackupFailed as error:
+    if error.cause != "locked":
+        raise
 """
-_PRUNE = "from manor.backup.node import Node; Node().restic().run_unlocking(['prune', '--quiet'])"
 
 
 def kill_postgres(trial):
@@ -72,8 +81,9 @@ def move(trial):
 def prune(trial):
     site = trial.site
     nodes = sorted(set(map(site.holder, VOLUMES)))
-    for node, script in (*((node, _FORGET) for node in nodes), (nodes[0], _PRUNE)):
-        site.cluster.run(node, "/usr/lib/manor/bin/python3", "-Ic", script, timeout_s=600)
+    for step, on in ((_UNLOCK, site.cluster.names), (_FORGET, nodes), (_PRUNE, nodes[:1])):
+        for node in on:
+            site.cluster.run(node, "/usr/lib/manor/bin/python3", "-Ic", _ON_NODE.format(step), timeout_s=600)
 
 
 def lose_repository(trial):

@@ -131,7 +131,10 @@ def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machi
     )
     start = POSTGRES.format(options="--wal-segsize=1").replace("exec gosu", f"{tidy}; exec gosu")
     variables = "POSTGRES_USER: shop, POSTGRES_PASSWORD_FILE: /data/PG_VERSION"
-    database = Streamed(machine, node, request, start, "-c hba_file=/hba", variables=variables)
+    database = Streamed(
+        machine, node, request, start, "-c hba_file=/hba -c password_encryption=md5", variables=variables
+    )
+    database.query("set password_encryption = $$scram-sha-256$$; alter role shop password $$old$$")
     database.start_service()
     database.wait_until_covered()
     database.query("insert into t values (1)")
@@ -141,6 +144,7 @@ def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machi
     database.restore_to(moment)
     assert database.rows() == [0, 1]
     assert restore.read_notes(node.target(KEY)).logins == "`shop`"
+    assert database.query("select left(rolpassword, 5) from pg_authid where rolname = user") == ["SCRAM"]
     assert "hot_standby" not in (node.target(KEY).path / "postgresql.auto.conf").read_text()
 
 
