@@ -97,8 +97,13 @@ def test_a_deleted_file_stays_deleted_if_nothing_has_changed_since(node, between
 
 
 def test_a_file_that_was_moved_before_the_moment_and_deleted_after_it_is_at_its_old_place(node, between):  # noqa: F811
-    order, _ = between("mkdir inbox done; echo text > inbox/contract", "mv inbox/contract done/", "rm done/contract")
-    assert fetched(node, order)["inbox/contract"][2] == "text\n"
+    order, _ = between(
+        "mkdir inbox done uploads; echo text | tee inbox/contract uploads/photo",
+        "mv inbox/contract done/; mv uploads store; ln -s store uploads",
+        "rm -r done/contract store",
+    )
+    restored = fetched(node, order)
+    assert restored["inbox/contract"][2] == restored["uploads/photo"][2] == "text\n"
 
 
 def test_a_later_file_is_measured_and_gets_its_holes(node, between, tmp_path):  # noqa: F811

@@ -127,6 +127,8 @@ class Comparison:
         if earlier == file:
             return []
         if file.children is None:
+            if earlier is not None and earlier.children and not self._is_unchanged_since:  # that would delete them
+                return []
             return [Change(path, file)] if self._is_settled(file) and file.type != "socket" else []
         is_new = earlier is None or earlier.children is None
         changes = [Change(path, file)] if is_new or self._is_settled(file) else []
