@@ -94,7 +94,7 @@ def check_files(before, after, restored, moves=(), promise=None):
         ({"a/new": ONE}, {"b/other": ONE}, {}, ["files missing"]),
         ({"a/empty": DIRECTORY}, {}, {}, ["files missing"]),
         ({"a/kept": (0o600, "1")}, {}, {}, ["files older than the plan"]),
-        ({"a/kept": None}, {}, {}, ["files older than the plan"]),
+        ({"a/kept": None}, {}, {}, []),  # the plan says that a deleted file may come back
         ({"a/kept": TWO}, {"a/kept": None}, {}, []),  # it has changed again
         ({"a/new": ONE}, {"a/other": ONE}, {}, []),  # its directory has
         ({}, {"b/other": ONE}, {"b/old": ONE}, ["files older than the plan"]),
