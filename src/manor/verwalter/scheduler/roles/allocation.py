@@ -16,9 +16,10 @@ from manor.model.rules.residents import avoid_each_other, expected_residents
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import has_waited_for_start
 from manor.model.rules.volume_groups import local_hosts
-from manor.verwalter.scheduler.roles import completion, rollout, volumes
+from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node
+from manor.verwalter.scheduler.roles.first_version import needed_first
 from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, exclusion, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
@@ -47,7 +48,7 @@ class Allocator:
     def count(self, role: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
         role.wanted, role.hosts = {}, {}
-        starting = role.declaration.daemons.keys() if role.state.preparing_ts is None else rollout.needed_first(role)
+        starting = role.declaration.daemons.keys() if role.state.preparing_ts is None else needed_first(role)
         for key, daemon in role.declaration.daemons.items():
             self._settle_count(role, key, daemon, starts=key in starting)
 

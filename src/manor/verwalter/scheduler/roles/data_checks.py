@@ -49,13 +49,10 @@ def follow_data(role: RoleRound) -> None:
         request_observation(role)
 
 
-def awaits_baseline(role: RoleRound) -> bool:
-    """Return whether the update must not start anything yet. Sets `waits_for`."""
+def is_taking_baseline(role: RoleRound) -> bool:
+    """Return whether the update must not start anything yet."""
     check = role.state.data_check
-    if check is None or not check.pending or check.pending != check.baseline:
-        return False
-    role.waits_for = "the fingerprint of the data"
-    return True
+    return check is not None and bool(check.pending) and check.pending == check.baseline
 
 
 def assess_now(role: RoleRound, version: str) -> Assessment | None:

@@ -41,7 +41,7 @@ from manor.model.schedule_parts import (
     RolePart,
 )
 from manor.model.volume_wait import VolumeWait
-from manor.verwalter.scheduler.roles import backups, jobs, rollout
+from manor.verwalter.scheduler.roles import backups, jobs
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.early_exits import awaits_availability
@@ -52,6 +52,7 @@ from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.unready_successors import awaits_fix, find_idle_successor, pause_limit_s
 from manor.verwalter.scheduler.roles.update_health import health_query
+from manor.verwalter.scheduler.roles.update_steps import EVERYTHING
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 from manor.volumes.stores import Succession
 
@@ -317,7 +318,7 @@ def _allowed_pauses(role: RoleRound) -> dict[str, dict[str, Any]]:
 def _update(role: RoleRound) -> responses.Update:
     update, steps = role.state.update, role.declaration.steps
     assert update is not None
-    step = steps[update.step] if update.step < len(steps) else rollout.EVERYTHING
+    step = steps[update.step] if update.step < len(steps) else EVERYTHING
     shown = responses.Update(
         from_=role.state.slots[update.source].version,
         to=role.state.slots[update.target].version,

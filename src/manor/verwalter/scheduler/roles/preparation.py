@@ -10,6 +10,7 @@ from typing import Final
 from manor.model.responses import Phase
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.role import RoleRound
+from manor.model.updates.waits import Wait, WaitKind
 
 PREPARED_WITHIN: Final = 0.5  # of `up-timeout`; then the start does the rest
 
@@ -27,11 +28,11 @@ def upcoming_images(role: RoleRound) -> dict[str, str]:
     }
 
 
-def awaits_preparation(role: RoleRound, daemon: str) -> bool:
-    """Return whether the daemon's old instances have to keep running for now. Sets `waits_for`."""
+def find_unprepared(role: RoleRound, daemon: str) -> Wait | None:
+    """Return the wait during which the daemon's old instances have to keep running."""
     update = role.state.update
     if update is None or daemon in update.goals or (image := upcoming_images(role).get(daemon)) is None:
-        return False
+        return None
     busy = [
         node.host
         for node in map(role.nodes.get, role.placed(daemon, update.source))
@@ -40,7 +41,5 @@ def awaits_preparation(role: RoleRound, daemon: str) -> bool:
     ]  # fmt: skip
     ends_at = update.goal_ts + int(role.declaration.update.up_timeout * PREPARED_WITHIN * 1000)
     if not busy or role.now >= ends_at:
-        return False
-    role.wake(ends_at)
-    role.waits_for = role.waits_for or f"{min(busy)} to prepare the image of {daemon}"
-    return True
+        return None
+    return Wait(WaitKind.PREPARATION, daemon, min(busy), until=ends_at)

@@ -51,6 +51,7 @@ from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.data_checks import follow_data
 from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
 from manor.verwalter.scheduler.roles.early_exits import note_exits
+from manor.verwalter.scheduler.roles.first_version import prepare_first
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions, update_node_modes
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
@@ -458,7 +459,7 @@ class _Round:
         if undeployed and role.state.preparing_ts is not None:
             role.waits_for = f"the first version of {undeployed[0]}"
         else:
-            rollout.prepare_first(role)
+            prepare_first(role)
         self.allocator.count(role)
         if role.state.update is not None:
             declared = role.declaration

@@ -18,6 +18,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.starts import instance_reports
+from manor.model.updates.waits import Wait, WaitKind
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
@@ -117,8 +118,8 @@ def _has_crash_loop(role: RoleRound) -> bool:
     )
 
 
-def awaits_health(role: RoleRound) -> bool:
-    """Return whether the role's own health query cannot be evaluated now; the update then waits. Rollbacks never do."""
+def find_health_wait(role: RoleRound) -> Wait | None:
+    """Return the wait for the role's own health query, if that cannot be evaluated now. Rollbacks never wait."""
     update = role.state.update
     if (
         role.declaration.update.health is None
@@ -127,8 +128,6 @@ def awaits_health(role: RoleRound) -> bool:
         or update.phase is Phase.REVERTING
         or update.rollback
     ):
-        return False
+        return None
     error = role.troubles.get(f"{role.name}.health") if health_query(role) else "the previous update has just ended"
-    if error is not None:
-        role.waits_for = f"the health query: {error}"
-    return error is not None
+    return None if error is None else Wait(WaitKind.HEALTH_QUERY, detail=error)

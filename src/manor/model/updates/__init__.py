@@ -1,0 +1,1 @@
+"""What an update waits for, and what becomes of a bad release. No I/O."""

@@ -1,0 +1,64 @@
+"""Run a first version's migrations. There is nothing to roll back to, so one that fails is tried again."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from manor.model.rules.role import RoleRound
+from manor.verwalter.scheduler.roles import jobs
+from manor.verwalter.scheduler.roles.migrations import migrations_of
+from manor.verwalter.scheduler.roles.update_steps import EVERYTHING, find_partner_migrations, is_up
+
+# The backoff between the attempts doubles from the first value up to the second.
+RETRY_MS: Final = (1_000, 10_000)
+
+
+def prepare_first(role: RoleRound) -> bool:
+    """Run a first version's migrations; True when they are done. They are retried while the database starts."""
+    state, steps = role.state, role.declaration.steps
+    while state.preparing_ts is not None:
+        if (wait := find_partner_migrations(role)) is not None:
+            role.waits_for = wait.describe(role.name)
+            return False
+        step = steps[state.preparing] if state.preparing < len(steps) else EVERYTHING
+        if step.run is None:
+            state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = None, 0, None, 0
+            return True
+        ended = jobs.outcome(role, state.preparing_run) if state.preparing_run is not None else None
+        if ended is not None and ended.ok:
+            state.preparing, state.preparing_run = state.preparing + 1, None
+            state.preparing_ts, state.preparing_tries = 0, 0
+            continue
+        role.waits_for = f"{step.run}{f', which failed: {ended.text}' if ended is not None else ''}"
+        if state.preparing_run is not None and ended is None:
+            return False
+        if down := [daemon for daemon in role.declaration.commands[step.run].after if not is_up(role, daemon)]:
+            role.waits_for = f"{down[0]}, which {step.run} needs"
+            return False
+        if (earlier := jobs.unfinished_run(role, step.run)) is not None:
+            role.waits_for = earlier
+            return False
+        retry_ts = state.preparing_ts + min(RETRY_MS[0] << state.preparing_tries, RETRY_MS[1])
+        if role.now < retry_ts:
+            role.wake(retry_ts)
+            return False
+        state.preparing_run = jobs.start_step(role, step.run, state.slot)
+        if state.preparing_run is None:
+            role.waits_for = f"{step.run}: {jobs.why_not_startable(role, step.run, state.slot)}"
+            # No timer is needed, because a node's report triggers the next round.
+            return False
+        state.preparing_ts, state.preparing_tries = role.now, min(state.preparing_tries + 1, 10)
+        return False
+    return True
+
+
+def needed_first(role: RoleRound) -> list[str]:
+    """Return the daemons that start before a first version's migrations, because those depend on them.
+
+    One that is ready already, because `manor run` has started it, keeps running too.
+    """
+    commands = migrations_of(role)[: role.state.preparing + 1]
+    needed = [daemon for name in commands for daemon in role.declaration.commands[name].after]
+    slot = role.state.slot
+    ready = [name for name in role.declaration.daemons if role.is_serving(name, slot)]
+    return role.declaration.with_dependencies([*needed, *ready])

@@ -1,0 +1,263 @@
+"""Take an update through its steps: migrations, canaries and rolling batches. Each function returns what it waits for.
+
+An update takes its declared steps in order, and then replaces whatever is left. It starts no instance itself: it raises
+`goals`, the number of new instances per daemon, each time the previous batch is ready, and `pacing.py` turns goals into
+instance counts. Reverting is the same process with the two slots swapped, but it has no steps.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Sequence
+from typing import Final
+
+from manor.model.declaration import Step
+from manor.model.names import name_nodes
+from manor.model.responses import Phase
+from manor.model.role_state import Update
+from manor.model.rules.handover import awaits_ingress
+from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
+from manor.model.rules.role import RoleRound
+from manor.model.rules.volume_groups import pinned_hosts
+from manor.model.updates.waits import Wait, WaitKind
+from manor.verwalter.scheduler.roles import jobs
+from manor.verwalter.scheduler.roles.auto_update import will_join
+from manor.verwalter.scheduler.roles.migrations import migrations_of
+from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
+from manor.verwalter.scheduler.roles.preparation import find_unprepared
+from manor.verwalter.scheduler.roles.watch_judge import why_undecided
+
+# After this long, an update does without the nodes that lack its image.
+IMAGES_WITHIN_MS: Final = 120_000
+EVERYTHING: Final = Step(share=100.0)
+
+
+def go_forward(role: RoleRound, update: Update) -> Wait | None:
+    """Take all steps that can be taken now. Returns None once the new instances have replaced the old ones."""
+    steps = role.declaration.steps
+    wait = find_partner_migrations(role)
+    while wait is None:
+        step = steps[update.step] if update.step < len(steps) else EVERYTHING
+        if step.run is not None:
+            wait = _run(role, update, step.run)
+        else:
+            assert step.share is not None
+            wait = _reach(role, update, step.share) or _hold(role, update, step.hold)
+        if wait is None and update.step >= len(steps):
+            settings = role.declaration.update
+            is_verified = settings.strategy == "blue-green" and not update.rollback
+            return _hold(role, update, settings.verify) if is_verified else None
+        if wait is None:
+            _next_step(role, update)
+    return wait
+
+
+def go_back(role: RoleRound, update: Update) -> Wait | None:
+    """Bring the old instances back. Returns None once they are ready."""
+    return _reach(role, update, 100.0)
+
+
+def run_migrations(role: RoleRound, update: Update) -> Wait | None:
+    """Run the remaining migrations of an update that replaces no instance."""
+    for command in migrations_of(role)[update.step :]:
+        if (wait := _run(role, update, command)) is not None:
+            return wait
+        _next_step(role, update)
+    return None
+
+
+def find_partner_migrations(role: RoleRound) -> Wait | None:
+    """Return the wait for a role named in `with` that has yet to run the commands before its new instances."""
+    for other in (partner for partner in role.partners if partner.name in role.declaration.with_):
+        update, commands = other.state.update, len(migrations_of(other))
+        is_migrating = update is not None and update.phase is not Phase.REVERTING and update.step < commands
+        if is_migrating or other.state.preparing_ts is not None or will_join(other, role):
+            return Wait(WaitKind.PARTNER_MIGRATIONS, other.name)
+    return None
+
+
+def _next_step(role: RoleRound, update: Update) -> None:
+    update.step, update.step_ts, update.goal_ts = update.step + 1, role.now, role.now
+    update.run, update.hold_ts, update.proceed = None, None, False
+
+
+def _run(role: RoleRound, update: Update, command: str) -> Wait | None:
+    """Start the step's command if needed. Returns None once it has succeeded."""
+    if update.run is None:
+        if (wait := _start_dependencies(role, update, command)) is not None:
+            return wait
+        if (earlier := jobs.unfinished_run(role, command)) is not None:
+            return Wait(WaitKind.EARLIER_JOB, command, earlier)
+        update.run = jobs.start_step(role, command, update.target)
+    if update.run is None:
+        return Wait(WaitKind.JOB_NODE, command, jobs.why_not_startable(role, command, update.target))
+    ended = jobs.outcome(role, update.run)
+    if ended is not None:
+        return None if ended.ok else Wait(WaitKind.JOB, command, "its node")
+    run = role.state.runs[update.run]
+    return Wait(WaitKind.JOB, command, run.host, until=run.deadline_ts + jobs.DEADLINE_GRACE_MS + 1_000)
+
+
+def _start_dependencies(role: RoleRound, update: Update, command: str) -> Wait | None:
+    """Start the daemons in the command's `after` that are new, or changed and down. Returns None once all are ready."""
+    starting = []
+    for daemon in role.declaration.with_dependencies(role.declaration.commands[command].after):
+        if daemon not in update.goals and is_up(role, daemon):
+            continue
+        if role.is_unchanged(daemon):
+            override = role.state.overrides.get(daemon)
+            is_stopped = override is not None and override.count == 0
+            kind = WaitKind.STOPPED_DEPENDENCY if is_stopped else WaitKind.DEPENDENCY
+            return _find_unmanaged(role, [daemon], role.state.slot) or Wait(kind, daemon, command)
+        starting.append(daemon)
+    return _reach(role, update, 100.0, starting) if starting else None
+
+
+def is_up(role: RoleRound, daemon: str) -> bool:
+    """Return whether the current version of a daemon is ready, or has completed."""
+    slot = role.state.slot
+    ready = role.ready(daemon, slot, role.placed(daemon, slot), since=role.state.version_ts)
+    return ready > 0 or daemon in role.state.completed
+
+
+def _hold(role: RoleRound, update: Update, hold_s: float) -> Wait | None:
+    """Begin a canary's `hold`, or blue-green's `verify`. Returns None once it has passed."""
+    if update.hold_ts is None:
+        update.hold_ts = role.now
+    if update.proceed or hold_s <= 0:
+        return None
+    if math.isinf(hold_s):
+        return Wait(WaitKind.OPERATOR)
+    ends_at = update.hold_ts + int(hold_s * 1000)
+    if role.now < ends_at:
+        return Wait(WaitKind.HOLD, until=ends_at)
+    doubt = why_undecided(role)
+    return None if doubt is None else Wait(WaitKind.VERDICT, detail=doubt)
+
+
+def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str] = ()) -> Wait | None:
+    """Raise the goals of the changed daemons. Returns None once that share of each is ready in the growing slot."""
+    if update.phase is not Phase.REVERTING and (wait := _await_images(role, update)) is not None:
+        return wait
+    waits = []
+    for daemon in itertools.filterfalse(role.is_unchanged, daemons or role.declaration.daemons):
+        if (wait := find_unprepared(role, daemon)) is not None:
+            waits.append(wait)
+        elif not _daemon_reached(role, update, daemon, update.growing, _raise_goal(role, update, daemon, share)):
+            waits.append(_find_instance_wait(role, update, daemon))
+    unreached = [wait.subject for wait in waits]
+    for daemon in unreached:
+        if role.is_draining(daemon, update.shrinking):
+            return Wait(WaitKind.DRAINING, daemon)
+    if waits:
+        until = min((wait.until for wait in waits if wait.until is not None), default=None)
+        return _find_unmanaged(role, unreached, update.growing) or waits[0]._replace(until=until)
+    return Wait(WaitKind.INGRESS) if share >= 100 and not daemons and awaits_ingress(role) else None
+
+
+def _raise_goal(role: RoleRound, update: Update, daemon: str, share: float) -> int:
+    """Raise a daemon's goal by a batch whenever the last one is ready. Return the goal that completes the share."""
+    whole = units(role, daemon)
+    at_once = update_order(role, daemon) in (Order.STOP_ALL_FIRST, Order.SIDE_BY_SIDE)
+    limit = 0 if at_once and share < 100 else part(whole, share)
+    # A new daemon starts in full: others may need it, and there is nothing to compare a canary with.
+    if daemon not in role.state.slots[update.shrinking].daemons:
+        limit = whole
+    rolling_batch = 1 if daemon in role.hosts else max(1, batch_size(role, daemon, whole))
+    batch = limit if at_once else rolling_batch
+    while True:
+        goal = min(update.goals.get(daemon, 0), limit)
+        following = min(limit, goal + batch)
+        any_age = following <= starts_ahead(role, daemon)
+        if daemon in update.goals and (
+            goal == limit or not _daemon_reached(role, update, daemon, update.growing, goal, any_age=any_age)
+        ):
+            return limit
+        update.goals[daemon] = following
+        update.goal_ts = role.now
+
+
+def _find_unmanaged(role: RoleRound, daemons: Sequence[str], slot: str) -> Wait | None:
+    """Return the wait of a daemon that lacks only a node whose verwalter is stopped."""
+    for daemon in daemons:
+        unmanaged = _unmanaged_hosts(role, daemon)
+        elsewhere = {host: count for host, count in role.placed(daemon, slot).items() if host not in unmanaged}
+        if unmanaged and role.ready(daemon, slot, elsewhere, any_age=True) == sum(elsewhere.values()):
+            return Wait(WaitKind.UNMANAGED_NODE, daemon, name_nodes(unmanaged))
+    return None
+
+
+def _unmanaged_hosts(role: RoleRound, daemon: str) -> set[str]:
+    """Return the nodes with a stopped verwalter on which the daemon runs, or has to."""
+    stopped = {host for host, node in role.nodes.items() if node.state == "unmanaged" and node.mode != "maintenance"}
+    if not stopped:
+        return stopped
+    hosts = set(role.hosts.get(daemon, ()))
+    pinned = pinned_hosts(role)
+    for name, slot in role.state.slots.items():
+        hosts.update(role.placed(daemon, name))
+        if daemon in slot.daemons:
+            hosts.update(host for host in stopped if role.lingering(daemon, name, host))
+            hosts.update(pinned[volume] for volume in slot.daemons[daemon].volumes if volume in pinned)
+    return hosts & stopped
+
+
+def _find_instance_wait(role: RoleRound, update: Update, daemon: str) -> Wait:
+    slot = update.growing
+    placed = role.placed(daemon, slot)
+    if not placed:
+        kind = WaitKind.START
+    elif role.stopping_instances(daemon, slot):
+        kind = WaitKind.EXIT
+    elif role.ready(daemon, slot, placed, any_age=True) < sum(placed.values()):
+        kind = WaitKind.READINESS
+    else:
+        kind = WaitKind.STABILITY
+    return Wait(kind, daemon, role.state.slots[slot].version)
+
+
+def units(role: RoleRound, daemon: str) -> int:
+    """Return what goals count: instances, or nodes for a `per-node` daemon."""
+    return len(role.hosts[daemon]) if daemon in role.hosts else role.wanted[daemon]
+
+
+def part(whole: int, share: float) -> int:
+    """Return a percentage of a count, rounded down, but at least one out of two or more."""
+    return whole if share >= 100 else max(int(whole * share // 100), 1 if whole >= 2 and share > 0 else 0)
+
+
+def _daemon_reached(
+    role: RoleRound, update: Update, daemon: str, growing: str, goal: int, *, any_age: bool = False
+) -> bool:
+    """Return whether so many of the growing side serve. The other side shrinks in the same round."""
+    if daemon not in role.state.slots[growing].daemons:
+        return True
+    placed = role.placed(daemon, growing)
+    if daemon not in role.hosts:
+        return role.ready(daemon, growing, placed, since=update.goal_ts, any_age=any_age) >= goal
+    return all(
+        role.ready(daemon, growing, {host: placed.get(host, 0)}, since=update.goal_ts) >= role.hosts[daemon][host]
+        for host in sorted(role.hosts[daemon])[:goal]
+    )
+
+
+def _await_images(role: RoleRound, update: Update) -> Wait | None:
+    """Wait up to two minutes for eligible nodes that lack a new image."""
+    slot = update.target
+    lacking = set()
+    for daemon in role.declaration.daemons.keys() & role.changed_daemons(slot):
+        setup, rules = role.state.slots[slot].daemons[daemon], role.declaration.daemons[daemon].placement
+        request = Request(
+            role=role.name, daemon=daemon, rules=rules, sandbox=role.sandbox,
+            wanted={}, images={slot: setup.image}, needs={},
+        )  # fmt: skip
+        lacking |= {host for host, node in role.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
+    if not lacking:
+        return None
+    if update.image_ts is None:
+        update.image_ts = role.now
+    if role.now - update.image_ts >= IMAGES_WITHIN_MS:
+        return None
+    update.goal_ts = role.now if not update.goals else update.goal_ts
+    return Wait(WaitKind.IMAGE, ", ".join(sorted(lacking)[:5]), until=update.image_ts + IMAGES_WITHIN_MS)
