@@ -3,6 +3,9 @@
 from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
+    modules={
+        "model.rules.failing_checks": "model.updates.failing_checks",
+    },
     names={
         "model.allowed_domains:ALLOW_DOMAIN": "compatibility.retired.action_writers:ALLOW_DOMAIN",
         "model.allowed_domains:read_allowed_domains": "compatibility.retired.schedule_readers:read_allowed_domains",
@@ -23,6 +26,7 @@ CHANGES = Changes(
         "model.rules.nodes:ARCHITECTURE_FACT": "model.reports:ARCHITECTURE_FACT",
         "model.rules.nodes:machine_labels": "compatibility.retired.report_documents:machine_labels",
         "model.rules.nodes:read_nodes": "compatibility.retired.report_documents:read_nodes",
+        "model.rules.port_evidence:note_ports": "compatibility.retired.updates:note_ports",
         "model.rules.starts:describe_patience": "describe_initialization",
         "model.rules.starts:describe_probation": "describe_stabilization",
         "model.rules.starts:reported_instances": "compatibility.retired.report_documents:reported_instances",
@@ -38,6 +42,9 @@ CHANGES = Changes(
         "model.schedule_parts:role_part": "compatibility.retired.schedule_readers:role_part",
         "model.schedule_parts:role_parts": "compatibility.retired.schedule_readers:role_parts",
         "model.schedule_parts:sandbox_of": "compatibility.retired.schedule_readers:sandbox_of",
+        "model.updates.early_exits:is_on_trial": "awaits_availability",
+        "model.updates.early_exits:note_exits": "compatibility.retired.updates:note_exits",
+        "model.updates.failing_checks:note_failing_checks": "compatibility.retired.updates:note_failing_checks",
         "model.versions:MAX_WAIT_S": "model.release:MAX_WAIT_S",
         "model.versions:Needs": "model.release:Needs",
         "model.versions:Process": "compatibility.retired.release_readers:Process",

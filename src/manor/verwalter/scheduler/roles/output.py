@@ -40,11 +40,11 @@ from manor.model.schedule_parts import (
     RestoreCommand,
     RolePart,
 )
+from manor.model.updates.early_exits import awaits_availability
 from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles import backups, jobs
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
-from manor.verwalter.scheduler.roles.early_exits import awaits_availability
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from manor.model.responses import Phase
 from manor.model.role_state import Update
-from manor.model.rules.failing_checks import note_failing_checks
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import (
     describe_initialization,
@@ -16,6 +15,7 @@ from manor.model.rules.starts import (
     initializing_daemon,
     is_database_initializing,
 )
+from manor.model.updates.failing_checks import find_failing_checks, note_unready
 from manor.model.updates.waits import Clock, Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
@@ -35,7 +35,9 @@ def advance(role: RoleRound) -> None:
     update = state.update
     assert update is not None
     track_previous_owner(role, update)
-    note_failing_checks(role, update)
+    note_unready(role, update)
+    for fault in find_failing_checks(role, update):
+        role.failed_daemons.setdefault(fault.subject, fault.text)
     if update.is_paused:
         if not _has_pause_expired(role, update):
             return

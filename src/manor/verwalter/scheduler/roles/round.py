@@ -27,11 +27,12 @@ from manor.model.rules.new_volumes import pin_volumes
 from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import Node, resolve_nodes
 from manor.model.rules.one_writer import note_databases
-from manor.model.rules.port_evidence import note_ports
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import describe_stabilization
 from manor.model.schedule import found_at
+from manor.model.updates.early_exits import find_early_exits, note_excused_starts
+from manor.model.updates.wrong_ports import find_wrong_ports, note_listeners
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources
@@ -50,7 +51,6 @@ from manor.verwalter.scheduler.roles.action_reader import read_cluster_action, r
 from manor.verwalter.scheduler.roles.allocation import Allocator
 from manor.verwalter.scheduler.roles.data_checks import follow_data
 from manor.verwalter.scheduler.roles.database_stores import expire_permission, note_stores
-from manor.verwalter.scheduler.roles.early_exits import note_exits
 from manor.verwalter.scheduler.roles.first_version import prepare_first
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions, update_node_modes
@@ -454,7 +454,11 @@ class _Round:
         note_databases(role)
         note_stores(role)
         expire_permission(role)
-        note_ports(role)
+        note_listeners(role)
+        for fault in find_wrong_ports(role):
+            role.wrong_ports[fault.subject] = fault.text
+            if fault.is_final:
+                role.failed_daemons[fault.subject] = fault.text
         undeployed = [name for name in role.declaration.with_ if name not in self.rounds]
         if undeployed and role.state.preparing_ts is not None:
             role.waits_for = f"the first version of {undeployed[0]}"
@@ -463,7 +467,8 @@ class _Round:
         self.allocator.count(role)
         if role.state.update is not None:
             declared = role.declaration
-            note_exits(role)
+            note_excused_starts(role, role.state.update)
+            role.failed_daemons |= {fault.subject: fault.text for fault in find_early_exits(role, role.state.update)}
             rollout.advance(role)
             if role.declaration is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(role)

@@ -15,26 +15,28 @@ from manor.model.role_state import Update
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports, slowest_start_ms
+from manor.model.updates.faults import Fault, FaultKind
 
 
-def note_failing_checks(role: RoleRound, update: Update) -> None:
-    """Add the daemons whose new instances evidently fail their health check to `failed_daemons`."""
+def note_unready(role: RoleRound, update: Update) -> None:
+    """Record since when each daemon has had a new instance that listens, but has not passed its check."""
     is_judged = update.phase is not Phase.REVERTING and not update.is_paused
     daemons = role.changed_daemons(update.target) if is_judged else []
-    unready = {daemon: found for daemon in daemons if (found := list(_listening_but_unready(role, update, daemon)))}
+    unready = [daemon for daemon in daemons if any(_listening_but_unready(role, update, daemon))]
     if unready and _is_another_down(role, unready):
-        unready = {}
+        unready = []
     update.unready_ts = {daemon: update.unready_ts.get(daemon, role.now) for daemon in unready}
-    for daemon, instances in unready.items():
-        limit_ms = slowest_start_ms(update.predecessors[daemon].start_ms, has_volume=False)
-        evident_at = update.unready_ts[daemon] + limit_ms
-        if role.now < evident_at:
-            role.wake(evident_at)
-            continue
-        for host, instance in instances:
-            if instance.check_failed:
+
+
+def find_failing_checks(role: RoleRound, update: Update) -> Iterator[Fault]:
+    """Yield the daemons whose new instances evidently fail their health check."""
+    for daemon, since in update.unready_ts.items():
+        evident_at = since + slowest_start_ms(update.predecessors[daemon].start_ms, has_volume=False)
+        role.wake(evident_at)
+        for host, instance in _listening_but_unready(role, update, daemon):
+            if instance.check_failed and role.now >= evident_at:
                 remedy = "if it only needs longer, raise its `start_period`"
-                role.failed_daemons.setdefault(daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
+                yield Fault(FaultKind.BROKEN, daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
 
 
 def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Instance]]:

@@ -13,7 +13,7 @@ Only a release with `named_ports` is judged here. `update_health.py` judges the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from manor.model.reports import Instance
@@ -24,6 +24,7 @@ from manor.model.rules.pacing import stops_first
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports, may_convert_data
+from manor.model.updates.faults import Fault, FaultKind
 
 _REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance that has become ready
 _STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
@@ -39,22 +40,25 @@ def awaits_availability(role: RoleRound, daemon: str) -> bool:
     return not role.ready(daemon, update.target, role.placed(daemon, update.target))
 
 
-def note_exits(role: RoleRound) -> None:
-    """Record the starts to ignore, and add the daemons that have exited too often to `failed_daemons`."""
-    update = role.state.update
-    assert update is not None
+def note_excused_starts(role: RoleRound, update: Update) -> None:
+    """Record how many starts of each daemon do not count."""
+    for daemon in role.changed_daemons(update.target):
+        if _is_judged(role, update, daemon) and (ignored := _ignorable_starts(role, update, daemon)):
+            update.excused_starts[daemon] = max(update.excused_starts.get(daemon, 0), ignored)
+
+
+def find_early_exits(role: RoleRound, update: Update) -> Iterator[Fault]:
+    """Yield the daemons that have exited too often."""
     for daemon in role.changed_daemons(update.target):
         if not _is_judged(role, update, daemon):
             continue
-        ignored = max(update.excused_starts.get(daemon, 0), _ignorable_starts(role, update, daemon))
-        if ignored:
-            update.excused_starts[daemon] = ignored
         failed = _failed_instances(role, update, daemon)
         if len(failed) < sum(role.placed(daemon, update.target).values()):
             continue
-        if sum(map(_count_exits, failed)) > ignored + _tolerated_exits(role, update, daemon, failed):
-            fault = "keeps exiting" if daemon in update.served else "exited before it was ready"
-            role.failed_daemons[daemon] = f"{fault}, with status {failed[0].exit_status}"
+        allowed = update.excused_starts.get(daemon, 0) + _tolerated_exits(role, update, daemon, failed)
+        if sum(map(_count_exits, failed)) > allowed:
+            text = "keeps exiting" if daemon in update.served else "exited before it was ready"
+            yield Fault(FaultKind.CRASH, daemon, f"{text}, with status {failed[0].exit_status}")
 
 
 def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
