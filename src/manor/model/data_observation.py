@@ -1,6 +1,6 @@
 """The leader's request to observe a project's data, and a node's response.
 
-`lithos/fingerprints/` observes, and `rules/rollback_safety.py` concludes whether an earlier release can still read it.
+`lithos/fingerprints/` observes, and `updates/comparison.py` says whether it has changed.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class DataObservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         file_doubt: why the files that the update can write to are not known to be plain and unchanged.
         rewritten: which existing file the update has changed before it was ready.
         work: what an instance that is not ready yet may still be doing.
+        only_start_period: that is only the time that its health check allows it.
+        data_sign: what shows that the project has data, such as a connection to a queue.
     """
 
     id: str = ""
@@ -59,12 +61,15 @@ class DataObservation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     file_doubt: str = ""
     rewritten: str = ""
     work: str = ""
+    only_start_period: bool = False
+    data_sign: str = ""
 
 
 def merge_observations(id: str, parts: Sequence[DataObservation]) -> DataObservation:
     """Combine the responses of several nodes."""
     names = sorted({name for part in parts for name in part.schemas})
     schemas = {name: sorted({part.schemas[name] for part in parts if name in part.schemas}) for name in names}
+    work = min(parts, key=lambda part: (not part.work, part.only_start_period), default=DataObservation())
     return DataObservation(
         id=id,
         schemas={name: " ".join(digests) for name, digests in schemas.items()},
@@ -73,5 +78,7 @@ def merge_observations(id: str, parts: Sequence[DataObservation]) -> DataObserva
         missing_ledger=next((part.missing_ledger for part in parts if part.missing_ledger), ""),
         file_doubt=next((part.file_doubt for part in parts if part.file_doubt), ""),
         rewritten=next((part.rewritten for part in parts if part.rewritten), ""),
-        work=next((part.work for part in parts if part.work), ""),
+        work=work.work,
+        only_start_period=work.only_start_period,
+        data_sign=next((part.data_sign for part in parts if part.data_sign), ""),
     )

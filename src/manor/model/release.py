@@ -64,7 +64,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         config: its container config in the image; /config/NAME.yaml by default.
         empty_mounts: the mount points whose source was missing.
-        patient: no update is rolled back while it starts on a new volume, or with a new `base_image`.
+        patient: it may be migrating its volumes while it starts, so it is awaited if that would not be seen.
         named_ports: the ports that its Compose file names. Without the list, its ports are no evidence of a failure.
         rebalance: its instances may be moved to spread them evenly.
         after_started: the daemons in its `after` that are not awaited for ever if they run.
@@ -78,7 +78,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         base_image: a digest of the image without its settings and mounted files.
         seeds: for each volume, a digest of the image's files at its mount point.
         image_digests: vagga's records of the images that it has pulled.
-        untracked_bases: the other images that it is made from: local ones, and those named by digest.
+        untracked_bases: only 1.0.0 writes and reads these.
     """
 
     image: str = ""
@@ -193,6 +193,14 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         if self.pause_max_wait is not None:
             return self.pause_max_wait
         return MAX_WAIT_S if self.origin is not None and self.origin.holds_connections else 0
+
+    @property
+    def written_watch(self) -> WatchAction | None:
+        """The watch's action, unless that is only the default. A written `auto` allows more rollbacks than none."""
+        if self.update_watch is None:
+            return None
+        is_written = "action" in (self.document.get("update_watch") or {})
+        return self.update_watch.action if is_written else None
 
     @cached_property
     def service_mounts(self) -> Mapping[str, ServiceMounts]:

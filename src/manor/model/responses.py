@@ -267,10 +267,10 @@ class Update(Struct, frozen=True, kw_only=True):
     # Whether the action `proceed` is accepted.
     holding: bool | UnsetType = UNSET
 
-    # A daemon that is past `up-timeout`, and is awaited without a time limit.
+    # A daemon that is awaited without a time limit, although it is past `up-timeout`, fails requests or has failed.
     overdue: str | UnsetType = UNSET
 
-    # A daemon on a volume whose new instance is late, its lithos entry, and why the update is not rolled back.
+    # A daemon whose new instance is late or has failed, its lithos entry, and why the update is not rolled back.
     unready: str | UnsetType = UNSET
     unready_entry: str | UnsetType = UNSET
     kept_because: str | UnsetType = UNSET
@@ -306,6 +306,7 @@ class FailedVersion(Struct, frozen=True, kw_only=True):
     manual: bool | UnsetType = UNSET
     cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
     dead_nodes: list[str] | UnsetType = UNSET  # they had volumes that it needs
+    shared: bool | UnsetType = UNSET  # the old release failed in the same way, so this one does not count as failed
 
 
 class JobRun(Struct, frozen=True, kw_only=True):

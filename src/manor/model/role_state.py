@@ -132,11 +132,18 @@ class Update(_State, kw_only=True):
     # Since when each daemon has had a new instance that listens, but has not passed its health check.
     unready_ts: dict[str, int] = {}
 
-    # A daemon on a volume whose new instance is late, why the update is not rolled back for it,
-    # and whether an observation of the data may still change that.
+    # `updates/states.py` derives the state from these four: the daemon or command that has a fault or is awaited,
+    # why the update is not rolled back, whether work on the data may be under way, and the fault once it is final.
     unready: str | None = None
     kept_because: str | None = None
     awaits_data: bool = False
+    given_up: str | None = None
+
+    # Requests fail, or `up-timeout` has passed.
+    is_overdue: bool = False
+
+    # The `count` of the observation that has to confirm a decision.
+    awaited_observation: int | None = None
 
     @property
     def phase(self) -> Phase:
@@ -189,14 +196,21 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     # These nodes had volumes that it needs, so the failure says nothing against the version.
     dead_nodes: list[str] = []
 
+    # The daemon that did not come up although no change to the data was seen, and whether it crashed.
+    daemon: str = ""
+    crashed: bool = False
+
+    # The old release then failed in the same way, so this one does not count as failed.
+    is_shared: bool = False
+
 
 class LeftData(_Fixed, frozen=True, kw_only=True):
-    """How a release left the project's data, and what later updates did to it. See `rules/rollback_safety.py`."""
+    """How a release left the project's data, and what later updates did to it. See `updates/comparison.py`."""
 
     # These two fields are copied from a `DataObservation`.
     schemas: dict[str, str] = {}
     unobserved: str = ""
-    doubt: str = ""  # why the release is not known to read the data, whatever the schemas are
+    doubt: str = ""  # why a change might have gone unnoticed
     rewritten: str = ""  # which of its files was changed
 
 
@@ -219,8 +233,12 @@ class DataCheck(_State, kw_only=True):
     latest: DataObservation = DataObservation()
     observed_ts: int = 0
 
-    # When an observation last showed work on the data.
+    # When an observation last showed work on the data, and which.
     worked_ts: int = 0
+    last_work: str = ""
+
+    # The data as the update found it.
+    before: LeftData | None = None
 
 
 class Fallback(_Fixed, frozen=True, kw_only=True):
@@ -228,7 +246,7 @@ class Fallback(_Fixed, frozen=True, kw_only=True):
 
     version: str
     changed: list[str] = []  # the daemons that were replaced since
-    risk: str | None = None  # why going back may do harm, unless an observation of the data rules that out
+    risk: str | None = None  # what showed that the project has data
 
 
 class Baseline(_State, kw_only=True):
@@ -263,7 +281,11 @@ class Watch(_State, kw_only=True):
     # The crashes of these daemons are ignored, because a changed dependency was down.
     excused: list[str] = []
     changed_behind: dict[str, list[str]] = {}  # unchanged daemon -> the changed ones that it depends on
+
+    # When it first looked worse, and when the evidence last confirmed that.
     suspected_ts: int | None = None
+    confirmed_ts: int | None = None
+    awaited_observation: int | None = None  # as in `Update`
     noted_ts: int = 0  # when the verdict's evidence last changed
     doubt: str | None = None  # why it cannot pass any more
     returned_ts: int | None = None  # when the rollback that it caused was complete

@@ -13,6 +13,11 @@ const TOPICS: Record<Topic, string> = {
 /** With these effects, a bad release may stay until somebody acts on its alert. */
 const ALERTING: Effect[] = ["only reported", "rolled back if that is safe"]
 
+const LABELS: Partial<Record<Effect, string>> = {
+  "only reported": "not rolled back",
+  "rolled back if that is safe": "rolled back if the schema is unchanged",
+}
+
 export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
   const reliesOnAlerts = guarantees.some(({ effect }) => ALERTING.includes(effect))
   const lacksReceivers = useData(reliesOnAlerts ? receivers() : null)?.receivers.length === 0
@@ -44,7 +49,7 @@ export function Guarantees({ guarantees }: { guarantees: Guarantee[] }) {
 function Outcome({ services, effect, detail, loss, remedy }: Guarantee) {
   return (
     <dd class="breaks">
-      {services.join(", ")}: <strong>{effect === "only reported" ? "not rolled back" : effect}</strong>
+      {services.join(", ")}: <strong>{LABELS[effect] ?? effect}</strong>
       {detail && (
         <div class="small">
           <Prose text={detail} />

@@ -100,8 +100,7 @@ def _list(guarantees: Sequence[Guarantee], all_services: Collection[str] = ()) -
         services = ", ".join(guarantee.services)
         if len(guarantee.services) == len(all_services) > 2:
             services = f"all {len(all_services)} services"
-        effect = "not rolled back" if guarantee.effect is Effect.REPORTED else guarantee.effect
-        yield f"  {label:{width}}  {services}: {effect}"
+        yield f"  {label:{width}}  {services}: {guarantee.effect.label}"
         for text in (guarantee.detail, guarantee.loss, guarantee.remedy):
             yield from (f"  {'':{width}}    {line}" for line in text.splitlines())
 
@@ -126,11 +125,12 @@ def _summarize_updates(guarantees: Sequence[Guarantee]) -> Iterator[str]:
 
 def _summarize_bad_releases(guarantees: Sequence[Guarantee]) -> str:
     effects = {guarantee.effect for guarantee in guarantees if guarantee.topic is Topic.BAD_RELEASE}
-    if effects == {Effect.ROLLED_BACK}:
-        return "manor rolls them back automatically"
-    if effects <= {Effect.REPORTED, Effect.UNWATCHED}:
-        return "one that starts and then fails is not rolled back automatically"
-    return "manor rolls them back automatically when it can tell that this is safe for your data"
+    if Effect.ROLLED_BACK in effects:
+        return "one that starts and then keeps failing is rolled back automatically"
+    if Effect.ROLLED_BACK_IF_SAFE in effects:
+        return "one that starts and then keeps failing is rolled back only if manor sees the schema unchanged"
+    alert = "" if Effect.UNWATCHED in effects else "; manor alerts you"
+    return f"one that starts and then keeps failing is not rolled back automatically{alert}"
 
 
 def _summarize_data(state: ProjectState, release: ReleaseSpec) -> str:

@@ -13,7 +13,7 @@ from manor.http.client import Client, ClientError
 from manor.model.actions import ObserveData, read_result
 from manor.model.data_observation import DataObservation
 from manor.model.role_state import LeftData
-from manor.model.rules.rollback_safety import describe_schema_change
+from manor.model.updates.comparison import describe_schema_change
 
 # A site may be down meanwhile.
 _OBSERVED_WITHIN_S: Final = 4.0

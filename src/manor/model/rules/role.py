@@ -72,7 +72,7 @@ class RoleRound:
     awaits_majority: bool = False
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
 
-    # By daemon: where its new instances listen instead of the expected port, and why they get no more time to start.
+    # Only released programs use these two; see `compatibility/retired/updates.py`.
     wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)
     failed_daemons: dict[str, str] = field(default_factory=dict, kw_only=True)
 

@@ -3,12 +3,12 @@
 One exit is enough, except:
 
 - Each of several instances must have exited: one may hold a lock for an upgrade, and make the others fail.
-- A run does not count if it began while the update had a dependency or a database down. Any other server may be an
-  undeclared dependency, but it may also wait for this daemon, so only `RESTARTS_MAX` runs are ignored for it.
+- A run does not count if it began while a dependency or a database was down. Any other server that the update replaces
+  may be an undeclared dependency, but may also wait for this daemon, so only `RESTARTS_MAX` runs are ignored for it.
 - An instance may restart `RESTARTS_MAX` times if it has served. So may one that can be upgrading its data, if it is a
   database or has run for longer than connections wait.
 
-Only a release with `named_ports` is judged here. `update_health.py` judges the others, and the daemons that overlap.
+Only a release with `named_ports` is judged here. `health_query.py` judges the others, and the daemons that overlap.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from manor.model.rules.pacing import stops_first
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports, may_convert_data
+from manor.model.updates.excuses import find_unplanned_outages
 from manor.model.updates.faults import Fault, FaultKind
 
-_REACHABLE_AFTER_MS: Final = 2_000  # until every node routes to an instance that has become ready
 _STOPPED_STATES: Final = ("waiting", "failed", COMPLETED)
 
 
@@ -73,12 +73,8 @@ def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
 
 
 def _ignorable_starts(role: RoleRound, update: Update, daemon: str) -> int:
-    """Return how many of its starts so far may fail because of the daemons that the update has down now."""
-    down = {
-        other
-        for other in role.changed_daemons(update.target)
-        if daemon not in role.declaration.with_dependencies([other]) and not _is_reachable(role, other)
-    }
+    """Return how many of its starts so far may fail because of the daemons that are down now."""
+    down = set(find_unplanned_outages(role, [daemon]))
     needed = set(role.declaration.with_dependencies([daemon]))
     if daemon not in role.state.databases:
         needed.update(role.state.databases)
@@ -87,12 +83,6 @@ def _ignorable_starts(role: RoleRound, update: Update, daemon: str) -> int:
         return starts
     servers = down & update.predecessors.keys()
     return min(starts, RESTARTS_MAX) if any(not _failed_instances(role, update, server) for server in servers) else 0
-
-
-def _is_reachable(role: RoleRound, daemon: str) -> bool:
-    slots = role.state.slots
-    ready = (role.ready(daemon, slot, role.placed(daemon, slot), age_ms=_REACHABLE_AFTER_MS) for slot in slots)
-    return not role.total(daemon) or any(ready)
 
 
 def _failed_instances(role: RoleRound, update: Update, daemon: str) -> list[Instance]:

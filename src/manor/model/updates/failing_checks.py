@@ -6,7 +6,7 @@ become ready. Without that evidence it has the whole `up-timeout`, as has every 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.reports import Instance
@@ -14,7 +14,9 @@ from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import instance_reports, slowest_start_ms
+from manor.model.rules.starts import instance_reports
+from manor.model.updates.deadlines import deadline, start_limit_ms
+from manor.model.updates.excuses import find_unplanned_outages
 from manor.model.updates.faults import Fault, FaultKind
 
 
@@ -23,7 +25,7 @@ def note_unready(role: RoleRound, update: Update) -> None:
     is_judged = update.phase is not Phase.REVERTING and not update.is_paused
     daemons = role.changed_daemons(update.target) if is_judged else []
     unready = [daemon for daemon in daemons if any(_listening_but_unready(role, update, daemon))]
-    if unready and _is_another_down(role, unready):
+    if unready and find_unplanned_outages(role, unready):
         unready = []
     update.unready_ts = {daemon: update.unready_ts.get(daemon, role.now) for daemon in unready}
 
@@ -31,8 +33,7 @@ def note_unready(role: RoleRound, update: Update) -> None:
 def find_failing_checks(role: RoleRound, update: Update) -> Iterator[Fault]:
     """Yield the daemons whose new instances evidently fail their health check."""
     for daemon, since in update.unready_ts.items():
-        evident_at = since + slowest_start_ms(update.predecessors[daemon].start_ms, has_volume=False)
-        role.wake(evident_at)
+        evident_at = deadline(role, since, start_limit_ms(role, daemon, is_suspect=True))
         for host, instance in _listening_but_unready(role, update, daemon):
             if instance.check_failed and role.now >= evident_at:
                 remedy = "if it only needs longer, raise its `start_period`"
@@ -48,14 +49,3 @@ def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iter
         ports = instance.open_ports or ListeningPorts()
         if instance.state == "starting" and expected.listens_as_before(ports) and not instance.writes_to_host:
             yield host, instance
-
-
-def _is_another_down(role: RoleRound, suspects: Collection[str]) -> bool:
-    """Return whether a daemon that their checks may query has no ready instance. Not every dependency is declared."""
-    for daemon in role.declaration.daemons:
-        needs_suspect = not set(role.declaration.with_dependencies([daemon])).isdisjoint(suspects)
-        if needs_suspect or daemon in role.state.completed or not role.total(daemon):
-            continue
-        if role.is_down(daemon):
-            return True
-    return False

@@ -28,6 +28,7 @@ class WaitKind(Enum):
     START = "{subject} of {detail} to start"
     READINESS = "{subject} of {detail} to become ready"
     STABILITY = "{subject} of {detail} to stay up"
+    DATA = "{subject} to become ready; no automatic rollback, because {detail}; `manor rollback -p {role}` aborts"
     INGRESS = "the ingress to move domains and ports"
 
     HOLD = "this step to end at {until}"

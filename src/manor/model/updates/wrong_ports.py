@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.reports import Instance
@@ -12,10 +11,8 @@ from manor.model.rules.nodes import READY
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports, may_convert_data
+from manor.model.updates.deadlines import deadline, start_limit_ms
 from manor.model.updates.faults import Fault, FaultKind
-
-_EVIDENT_AFTER_MS: Final = 5_000  # beyond the time that the predecessor took to start: ports open one by one
-_ASSUMED_START_MS: Final = 25_000  # without a predecessor
 
 
 def note_listeners(role: RoleRound) -> None:
@@ -30,11 +27,8 @@ def note_listeners(role: RoleRound) -> None:
 
 def find_wrong_ports(role: RoleRound) -> Iterator[Fault]:
     """Yield the daemons that have listened elsewhere for too long. A first version can have some too."""
-    predecessors = {} if role.state.update is None else role.state.update.predecessors
     for daemon, since in role.state.wrong_port_ts.items():
-        predecessor = predecessors.get(daemon, Predecessor())
-        evident_at = since + (predecessor.start_ms if predecessor.ports else _ASSUMED_START_MS) + _EVIDENT_AFTER_MS
-        role.wake(evident_at)
+        evident_at = deadline(role, since, start_limit_ms(role, daemon, is_suspect=True))
         if role.now >= evident_at and (fault := _find_fault(role, daemon)) is not None:
             yield fault
 
@@ -57,20 +51,22 @@ def _note_predecessors(role: RoleRound, update: Update) -> None:
 def _find_fault(role: RoleRound, daemon: str) -> Fault | None:
     """Describe a new instance that listens elsewhere. A database may do that while it prepares its data.
 
-    One that has left its predecessor's port for another has failed. One that listens at localhost has not, because
-    images run a private server there while they upgrade their data.
+    One that has left its predecessor's port for another has failed. A new image that listens at localhost has not,
+    because images run a private server there while they upgrade their data.
     """
     expected = expected_ports(role, daemon)
     update = role.state.update
     if expected is None or role.candidate_slot is None:
         return None
-    if daemon in role.state.databases and (update is None or may_convert_data(role, update, daemon)):
+    may_upgrade = update is None or may_convert_data(role, update, daemon)
+    if daemon in role.state.databases and may_upgrade:
         return None
     for _, instance in instance_reports(role, daemon, role.candidate_slot):
         ports = _ports_of(instance)
         if instance.state == "starting" and expected.listens_elsewhere(ports):
             is_at_localhost = any(port in ports.loopback for port in expected.missing(ports))
-            kind = FaultKind.BROKEN if expected.inherited and not is_at_localhost else FaultKind.PRIVATE_PORT
+            is_private = may_upgrade and (is_at_localhost or not expected.inherited)
+            kind = FaultKind.PRIVATE_PORT if is_private else FaultKind.BROKEN
             return Fault(kind, daemon, expected.describe_fault(ports))
     return None
 

@@ -20,12 +20,15 @@ from manor.delivery.project_section import ProjectSection
 from manor.model.declaration import holds
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
-from manor.model.rules import pacing, watch_policy
+from manor.model.rules import pacing
 from manor.model.rules.forecast import forecast_role
 from manor.model.rules.node_dependence import gathering_moves, host_of, with_new_volumes
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
+from manor.model.updates.data import find_data_sign
+from manor.model.updates.decision import Action, Data, Setting, Stage, decide
+from manor.model.updates.settings import describe_veto, find_setting, watch_settings
 from manor.model.views.data_loss import describe_loss
 from manor.volumes.mounts import ServiceMounts
 from manor.volumes.pin import VolumePin
@@ -49,12 +52,18 @@ class Effect(StrEnum):
     IN_TURN = "replaced in turn"
     PAUSE = "pause"
     ROLLED_BACK = "rolled back"
-    ROLLED_BACK_IF_SAFE = "rolled back if that is safe"
+    ROLLED_BACK_IF_SAFE = "rolled back if that is safe"  # a released value; `label` has the words for people
     REPORTED = "only reported"
     UNWATCHED = "not watched"
     MOVED = "moved to another node"
     CONTINUES = "served by the other nodes"
     DOWN = "down until the node returns"
+
+    @property
+    def label(self) -> str:
+        if self is Effect.ROLLED_BACK_IF_SAFE:
+            return "rolled back if the schema is unchanged"
+        return "not rolled back" if self is Effect.REPORTED else self.value
 
 
 class Guarantee(Struct, frozen=True):
@@ -200,24 +209,24 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
 
     def _describe_failed_start(self, service: str) -> str:
-        """Return what happens if a paused service's successor does not become ready."""
-        role = self.role
-        if role.declaration.update.on_failure == "pause":
+        """Return what happens if a paused service's new instance does not become ready."""
+        if decide(Stage.OLD_STOPPED, Data.UNCHANGED, self._setting) is Action.PAUSE:
             return "a failed update needs `manor rollback`"
-        process = role.daemon_record(service, role.state.slot)
-        may_convert_data = process is not None and process.patient and bool(pacing.writable_volumes(role, service))
-        on_crash = "a new instance that crashes is rolled back while they wait"
-        if not may_convert_data:
-            return on_crash
-        if self._is_observable(service):
-            return f"{on_crash}\none that hangs is rolled back if that is safe"
-        return f"{on_crash}\na new image that hangs needs `manor rollback`"
+        text = "a new instance that fails is rolled back"
+        is_observed = any(map(self._volumes, self.services))
+        if is_observed and decide(Stage.OLD_STOPPED, Data.CHANGED, self._setting) is Action.KEEP:
+            text += ", unless it has changed the data"
+        if service in self.role.state.databases:
+            unseen = Data.WORKING
+        else:
+            unseen = Data.UNSEEN_START if service in self.role.hosts and self._volumes(service) else Data.UNCHANGED
+        if decide(Stage.OLD_STOPPED, unseen, self._setting) is Action.WAIT:
+            text += "\na new image that hangs needs `manor rollback`"
+        return text
 
-    def _is_observable(self, service: str) -> bool:
-        """Return whether an observation of the data can show that the rollback of this service is safe."""
-        holders = [name for name in self.services if self._volumes(name)]
-        is_per_node = any(name in self.role.hosts for name in holders)
-        return bool(holders) and not is_per_node and service not in self.role.state.databases
+    @cached_property
+    def _setting(self) -> Setting:
+        return find_setting(self.role, self.role.state.version)
 
     def _why_stopped_first(self, service: str) -> tuple[str, str]:
         """Return the reason and the remedy."""
@@ -231,32 +240,23 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return "the old instance stops first, because it writes to a volume", remedy
         return "the old instance is set to stop first", ""
 
-    def on_bad_release(self, service: str) -> _Outcome:
-        role = self.role
-        settings = watch_policy.watch_settings(role, role.state.version)
+    def on_bad_release(self, _service: str) -> _Outcome:
+        """Return what happens to a release that has served. A project rolls back as a whole."""
         remedy = f"if old code can always use new data, {_ROLL_BACK}"
-        if settings is None:
+        if watch_settings(self.role, self.role.state.version) is None:
             return _Outcome(Effect.UNWATCHED, "`watch` is `off`", remedy)
-        risk = watch_policy.data_risk(role, role.state.slot, [service])
-        if watch_policy.why_only_reported(role, settings, risk) is None:
+        sign = find_data_sign(self.role)
+        best = worst = Data.NONE if sign is None else Data.UNKNOWN
+        if sign is not None and any(map(self._volumes, self.services)):
+            best = Data.UNCHANGED
+        if decide(Stage.SERVED, worst, self._setting) is Action.ROLL_BACK:
             return _Outcome(Effect.ROLLED_BACK)
-        setting = watch_policy.why_only_reported(role, settings, None)
-        migration = watch_policy.first_migration(role)
-        if setting is not None:
-            return _Outcome(Effect.REPORTED, f"{setting}\n{_STAYS}", remedy)
-        lasting = "changes to a volume"
-        if migration is not None:
-            lasting = f"`{migration}`"
-            remedy = f"if migrations are backward-compatible, {_ROLL_BACK}"
-        if self._is_observable(service):
+        if decide(Stage.SERVED, best, self._setting) is Action.ROLL_BACK:
             detail = (
-                "the project's own databases must have the same schema as before\n"
-                "the service's base image and existing files must be unchanged\n"
-                f"otherwise {_STAYS}"
+                f"schemas and known migration tables are compared, but not rows, files or queues\notherwise {_STAYS}"
             )
             return _Outcome(Effect.ROLLED_BACK_IF_SAFE, detail, remedy)
-        detail = f"a rollback would not undo {lasting}\n{_STAYS}\none that crashes at once is still rolled back"
-        return _Outcome(Effect.REPORTED, detail, remedy)
+        return _Outcome(Effect.REPORTED, f"{describe_veto(self._setting) or sign}\n{_STAYS}", remedy)
 
     def on_node_failure(self, service: str) -> _Outcome:
         nodes = self.facts.nodes

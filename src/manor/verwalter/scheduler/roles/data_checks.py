@@ -1,8 +1,8 @@
-"""Have the nodes observe a Compose project's data, for the rule in `model/rules/rollback_safety.py`.
+"""Have the nodes observe a Compose project's data, for `model/updates/data.py`.
 
-An update waits for the first observation, which is recorded as how the old release left the data. Others follow after
-its migrations, at its end, and whenever a rollback is considered. A leader too old to know this drops the records, so
-they count as unknown.
+An update of a project with volumes waits for the first observation, which is recorded as how the old release left the
+data. Others follow after its migrations, during a slow start, at its end, and before each decision about a bad release.
+A leader too old to know this drops the records, so they count as unknown.
 """
 
 from __future__ import annotations
@@ -12,22 +12,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
-from manor.model.role_state import DataCheck, LeftData, Update
+from manor.model.role_state import DataCheck, LeftData, Update, Watch
 from manor.model.rules.role import RoleRound
-from manor.model.rules.rollback_safety import (
-    Assessment,
-    Safety,
-    assess,
-    find_doubt,
-    update_commands,
-    written_volumes,
-)
 from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.updates.comparison import compare, find_doubt, update_commands, written_volumes
+from manor.model.updates.decision import Data
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 
 _RESPONSE_WITHIN_MS: Final = 12_000
-FRESH_MS: Final = 2_000
+FRESH_MS: Final = 2_000  # between two observations of a slow start
 
 
 def follow_data(role: RoleRound) -> None:
@@ -55,27 +49,35 @@ def is_taking_baseline(role: RoleRound) -> bool:
     return check is not None and bool(check.pending) and check.pending == check.baseline
 
 
-def assess_now(role: RoleRound, version: str) -> Assessment | None:
-    """Return whether a version can read the data as it is now, or None while the nodes are finding out."""
+def confirm_by_observation(role: RoleRound, decider: Update | Watch) -> bool:
+    """Return whether the data was observed after a decision first came out so. Until then, request that.
+
+    An earlier observation may lack what an instance did just before it failed.
+    """
     check = role.state.data_check
-    if check is not None and version in role.state.left_data:
-        if not 0 <= role.now - check.observed_ts < FRESH_MS:
-            request_observation(role)
-        if check.pending:
-            return None
-    return assess_last(role, version)
+    if check is None:
+        return True
+    if decider.awaited_observation is None:
+        decider.awaited_observation = check.count + 1
+    if check.count < decider.awaited_observation:
+        request_observation(role)
+    return check.count - bool(check.pending) >= decider.awaited_observation
 
 
-def assess_last(role: RoleRound, version: str) -> Assessment:
-    """Return that for the last observation, however old it is."""
+def observe_regularly(role: RoleRound, rest_ms: int = FRESH_MS) -> None:
+    """Request an observation once the last one is this old."""
     check = role.state.data_check
-    assessment = (
-        assess(None, DataObservation()) if check is None else assess(role.state.left_data.get(version), check.latest)
-    )
-    update = role.state.update
-    if assessment.safety is Safety.SAFE and update is not None and update.run is not None:
-        return Assessment(Safety.BUSY, "a job of the update is running")
-    return assessment
+    if check is None or check.pending:
+        return
+    if role.now >= check.observed_ts + rest_ms:
+        request_observation(role)
+    role.wake(check.observed_ts + rest_ms)
+
+
+def has_changed_since(role: RoleRound, version: str) -> bool:
+    """Return whether the last observation differs from how a version left the data."""
+    check = role.state.data_check
+    return check is not None and compare(role.state.left_data.get(version), check.latest).kind is Data.CHANGED
 
 
 def request_observation(role: RoleRound, *, is_baseline: bool = False) -> None:
@@ -112,11 +114,11 @@ def _begin(role: RoleRound, update: Update) -> None:
     state.left_data = {version: left for version, left in state.left_data.items() if version in kept}
     is_compose = role.release_in(update.target).project is not None
     previous = state.data_check or DataCheck()
-    check = DataCheck(update=update.id, count=previous.count, latest=previous.latest)
+    check = DataCheck(update=update.id, count=previous.count, latest=replace(previous.latest, data_sign=""))
     has_started = bool(update.goals or update.step or update.run)
     if not is_compose or not _volume_hosts(role) or has_started or update.rollback:
         _add_findings(role, doubt="the data was not observed during an update")
-        state.data_check = check if state.left_data else None
+        state.data_check = check if state.left_data or is_compose else None
         return
     daemons = role.changed_daemons(update.target)
     job_volumes = {name for job in update_commands(role) for name in written_volumes(role, update.target, job)}
@@ -140,21 +142,27 @@ def _collect(role: RoleRound) -> None:
         return
     # A migration that was seen still counts while its database cannot be read.
     last_known = check.latest.schemas if observation.unobserved else {}
-    check.latest = replace(observation, schemas=last_known | observation.schemas)
+    data_sign = observation.data_sign or check.latest.data_sign
+    check.latest = replace(observation, schemas=last_known | observation.schemas, data_sign=data_sign)
     update = state.update
     if check.pending == check.baseline and update is not None and update.id == check.update:
+        check.before = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
         # A release that was restored after a migration is not known to work with it, so its first record stays.
-        if assess_last(role, state.version).safety is not Safety.MIGRATED:
-            state.left_data[state.version] = LeftData(schemas=observation.schemas, unobserved=observation.unobserved)
+        if not has_changed_since(role, state.version):
+            state.left_data[state.version] = check.before
         _add_findings(role, doubt=find_doubt(role, update, observation))
     _add_findings(role, rewritten=observation.rewritten)
+    if check.before is not None and observation.rewritten:
+        check.before = replace(check.before, rewritten=observation.rewritten)
     if check.baseline and check.stage == "ended":
         _add_findings(role, doubt=observation.file_doubt)
         check.baseline = ""
+        check.before = None
     check.pending = ""
     check.observed_ts = role.now
-    if observation.work:
+    if observation.work and not observation.only_start_period:
         check.worked_ts = role.now
+        check.last_work = observation.work
 
 
 def _add_findings(role: RoleRound, *, doubt: str = "", rewritten: str = "") -> None:
@@ -177,7 +185,8 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
         elif node.reported and node.data_observations is None:
             parts.append(_failure(f"manor on {host} is too old to observe the data"))
         elif (observed := (node.data_observations or {}).get(str(role.sandbox))) and observed.id == check.pending:
-            parts.append(observed)
+            # A node of 1.0.0 names no sign, but has found a database if it could not read one.
+            parts.append(replace(observed, data_sign=observed.data_sign or observed.unobserved))
         elif role.now < check.requested_ts + _RESPONSE_WITHIN_MS:
             return None
         else:

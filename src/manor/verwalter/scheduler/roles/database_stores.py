@@ -1,13 +1,12 @@
 """The leader's part in keeping a changed database from starting empty; lithos observes that, in `store_guard.py`.
 
 The leader remembers each database's stores, tells the successor's node what that cannot know, and passes on the user's
-permission. `rollout.py` rolls back an update whose instance reports `starts_empty`.
+permission. An update whose instance reports `starts_empty` is rolled back.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -17,11 +16,6 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 from manor.volumes.stores import Store, Succession
-
-
-class EmptyStart(NamedTuple):
-    daemon: str
-    reason: str
 
 
 def note_stores(role: RoleRound) -> None:
@@ -136,16 +130,3 @@ def _last_stores(role: RoleRound, daemons: Sequence[str]) -> dict[str, tuple[Sto
             if kept:
                 found[host] = found.get(host, ()) + kept
     return found
-
-
-def find_empty_start(role: RoleRound) -> EmptyStart | None:
-    """Return a new daemon whose server has started empty beside its data, and what its node says about that."""
-    update = role.state.update
-    if update is None or update.phase is Phase.REVERTING:
-        return None
-    permitted = role.state.empty_permission.daemons if role.state.empty_permission else ()
-    for daemon in role.changed_daemons(update.target):
-        for host, instance in instance_reports(role, daemon, update.target):
-            if instance.starts_empty and daemon not in permitted:
-                return EmptyStart(daemon, f"{daemon} started without its data on {host}: {instance.error}")
-    return None

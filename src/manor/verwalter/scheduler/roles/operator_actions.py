@@ -16,11 +16,11 @@ from manor.model.role_state import ClusterState, Failure, Override, RoleState, U
 from manor.model.rules import one_writer
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import COUNT_MAX
+from manor.model.updates.states import is_replaceable
 from manor.model.versions import version_key
 from manor.verwalter.scheduler.roles import backups, database_stores, jobs, rollback, slots
 from manor.verwalter.scheduler.roles.data_checks import request_observation
 from manor.verwalter.scheduler.roles.migrations import unmigrated_volumes
-from manor.verwalter.scheduler.roles.unready_successors import awaits_fix
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_action
 
 
@@ -95,8 +95,9 @@ def _supersede_failed_update(role: RoleRound, version: str) -> None:
     incoming = role.incoming_version
     if state.update is None or incoming is None or version in (state.version, incoming):
         return
-    if awaits_fix(role):
+    if is_replaceable(state.update):
         if version_key(version) > version_key(incoming):
+            slots.keep_serving_instances(role, state.update)
             _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
             # It has never come up, so no rollback may lead to it.
             slots.reject(role, incoming, Failure(ts=role.now, reason=f"replaced by {version}", manual=True))

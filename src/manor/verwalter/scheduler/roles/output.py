@@ -28,7 +28,6 @@ from manor.model.rules.handover import is_predecessor, moved_ports, standby_rout
 from manor.model.rules.nodes import Node
 from manor.model.rules.port_evidence import expected_ports, returning_ports
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import overdue_daemon
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import (
@@ -41,17 +40,19 @@ from manor.model.schedule_parts import (
     RolePart,
 )
 from manor.model.updates.early_exits import awaits_availability
+from manor.model.updates.health_query import health_query
+from manor.model.updates.states import is_replaceable
+from manor.model.updates.wrong_ports import find_wrong_ports
 from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles import backups, jobs
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
+from manor.verwalter.scheduler.roles.failed_starts import pause_limit_s
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
-from manor.verwalter.scheduler.roles.unready_successors import awaits_fix, find_idle_successor, pause_limit_s
-from manor.verwalter.scheduler.roles.update_health import health_query
 from manor.verwalter.scheduler.roles.update_steps import EVERYTHING
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 from manor.volumes.stores import Succession
@@ -216,7 +217,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
             if backup.command or backup.restore
         },
         setup_only=role.is_setup_release(state.version),
-        given_up=find_idle_successor(role) | role.wrong_ports if role.candidate_slot else None,
+        given_up=_given_up(role),
         restart_error=state.restart_error,
         maintenance_services=sorted(filter(state.maintenance.covers, declaration.daemons)),
         declared_by="release" if role.from_release else None,
@@ -231,6 +232,14 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
     )
 
 
+def _given_up(role: RoleRound) -> dict[str, str]:
+    """Return the daemons that no command need wait for, with the reasons."""
+    update = role.state.update
+    if update is None:
+        return {fault.subject: fault.text for fault in find_wrong_ports(role)}
+    return {} if update.unready is None or update.given_up is None else {update.unready: update.given_up}
+
+
 def _describe_failure(failure: Failure) -> responses.FailedVersion:
     return responses.FailedVersion(
         reason=failure.reason,
@@ -238,6 +247,7 @@ def _describe_failure(failure: Failure) -> responses.FailedVersion:
         manual=failure.manual or UNSET,
         cannot_start=failure.cannot_start or UNSET,
         dead_nodes=failure.dead_nodes or UNSET,
+        shared=failure.is_shared or UNSET,
     )
 
 
@@ -329,12 +339,13 @@ def _update(role: RoleRound) -> responses.Update:
         reason=update.reason or UNSET,
         rollback=update.rollback or UNSET,
         holding=update.is_holding or UNSET,
-        awaits_fix=awaits_fix(role) or UNSET,
-        overdue=overdue_daemon(role) or UNSET,
+        awaits_fix=is_replaceable(update) or UNSET,
+        overdue=update.unready if update.unready and update.is_overdue else UNSET,
     )
     if update.unready is None or update.kept_because is None or update.phase is Phase.REVERTING:
         return shown
-    entry = role.entry(update.unready, update.target)
+    is_daemon = update.unready in role.state.slots[update.target].daemons
+    entry = role.entry(update.unready, update.target) if is_daemon else update.unready
     return msgspec.structs.replace(shown, unready=update.unready, unready_entry=entry, kept_because=update.kept_because)
 
 

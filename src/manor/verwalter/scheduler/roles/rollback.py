@@ -13,6 +13,7 @@ from manor.model.role_state import Failure
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import any_cannot_start
 from manor.model.rules.volume_groups import pinned_hosts
+from manor.model.updates.states import clear_fault
 from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
@@ -77,20 +78,22 @@ def _return_to(role: RoleRound, version: str, failure: Failure | None = None) ->
         slots.reject(role, role.state.version, failure or by_operator)
 
 
-def fail_update(role: RoleRound, why: str, entries: Sequence[str] = ()) -> None:
-    """Roll back or pause, as `on-failure` says. `entries`: whose logs explain it, if not the new instances'."""
+def undo_update(role: RoleRound, why: str, entries: Sequence[str]) -> None:
+    """End an update that has failed. `entries`: whose logs explain it."""
     update = role.state.update
     assert update is not None
-    if lost := _volumes_on_dead_nodes(role):
-        why += "".join(f"; volume {volume} is on {host}, which is dead" for volume, host in lost.items())
     if update.phase is Phase.MIGRATING:
         # No instance was replaced, so there is nothing to undo.
         role.state.restart_error = why
         slots.finish(role, update.source)
-    elif role.declaration.update.on_failure == "pause":
-        pause_update(role, why)
     else:
-        revert_update(role, why, entries or role.failing_entries(update.target))
+        revert_update(role, why, entries)
+
+
+def describe_dead_volumes(role: RoleRound) -> str:
+    """Return a clause for each volume that the update needs and that is on a dead node."""
+    lost = _volumes_on_dead_nodes(role)
+    return "".join(f"; volume {volume} is on {host}, which is dead" for volume, host in lost.items())
 
 
 def _volumes_on_dead_nodes(role: RoleRound) -> dict[str, str]:
@@ -117,25 +120,11 @@ def pause_update(role: RoleRound, why: str) -> None:
 
 
 def revert_update(role: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
-    """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it.
-
-    Only an operator may take data away from a service, so otherwise such an update is paused instead.
-    """
-    obstacle = None if why is None else volume_obstacle(role, role.state.version)
-    if obstacle is not None:
-        pause_update(role, f"{why}; it is not rolled back, because {obstacle}; {_describe_choices(role)}")
-        return
+    """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it."""
     partners = _updating_partners(role)
     _revert(role, why, entries)
     for partner in partners:
         _revert(partner, None if why is None else f"{role.name} failed: {why}", ())
-
-
-def _describe_choices(role: RoleRound) -> str:
-    update = role.state.update
-    assert update is not None
-    version = f" {role.state.slots[update.source].version}" if update.rollback else ""
-    return f"`manor rollback -p {role.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"
 
 
 def volume_obstacle(role: RoleRound, version: str) -> str | None:
@@ -184,6 +173,7 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
         return
     if update.run is not None:
         jobs.cancel_unless_started(role, update.run)
+    clear_fault(update)
     update.backward, update.paused_ts, update.reason = True, None, why
     update.goals, update.goal_ts, update.run, update.hold_ts = {}, role.now, None, None
     role.complete, role.waits_for = False, None

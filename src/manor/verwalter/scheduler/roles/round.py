@@ -31,8 +31,7 @@ from manor.model.rules.releases import declaring_versions, preload_role_readers,
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import describe_stabilization
 from manor.model.schedule import found_at
-from manor.model.updates.early_exits import find_early_exits, note_excused_starts
-from manor.model.updates.wrong_ports import find_wrong_ports, note_listeners
+from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources
@@ -455,10 +454,6 @@ class _Round:
         note_stores(role)
         expire_permission(role)
         note_listeners(role)
-        for fault in find_wrong_ports(role):
-            role.wrong_ports[fault.subject] = fault.text
-            if fault.is_final:
-                role.failed_daemons[fault.subject] = fault.text
         undeployed = [name for name in role.declaration.with_ if name not in self.rounds]
         if undeployed and role.state.preparing_ts is not None:
             role.waits_for = f"the first version of {undeployed[0]}"
@@ -467,8 +462,6 @@ class _Round:
         self.allocator.count(role)
         if role.state.update is not None:
             declared = role.declaration
-            note_excused_starts(role, role.state.update)
-            role.failed_daemons |= {fault.subject: fault.text for fault in find_early_exits(role, role.state.update)}
             rollout.advance(role)
             if role.declaration is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(role)

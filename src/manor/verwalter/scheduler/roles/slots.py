@@ -84,6 +84,29 @@ def finish(role: RoleRound, slot: str) -> None:
     _drop_other(role)
 
 
+def keep_serving_instances(role: RoleRound, update: Update) -> None:
+    """Move the old instances of the daemons whose new ones are not ready into the target slot, in place of those.
+
+    They then serve until a fix replaces them, although the update is forced to its end.
+    """
+    state = role.state
+    source, target = state.slots[update.source], state.slots[update.target]
+    daemons = [
+        daemon
+        for daemon in role.changed_daemons(update.target)
+        if role.is_serving(daemon, update.source) and not role.is_serving(daemon, update.target)
+    ]
+    if not daemons:
+        return
+    # Otherwise the new instances would be tried again, as for a changed declaration.
+    state.rejected_setups = target.daemons
+    state.slots[update.target] = msgspec.structs.replace(
+        target,
+        daemons=target.daemons | {daemon: source.daemons[daemon] for daemon in daemons},
+        suffixes=target.suffixes | {daemon: role.suffix(daemon, update.source) for daemon in daemons},
+    )
+
+
 def end_hopeless_revert(role: RoleRound) -> None:
     """End a revert whose old version does not come up either, so that a fix can follow."""
     update = role.state.update

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 from manor.model.responses import Phase
 from manor.model.role_state import Baseline, Fallback, Update, Watch
 from manor.model.rules.role import RoleRound
-from manor.model.rules.rollback_safety import Safety
 from manor.model.rules.starts import instance_reports
-from manor.model.rules.watch_policy import data_risk, watch_settings
+from manor.model.updates.data import find_data_sign
+from manor.model.updates.settings import watch_settings
 from manor.model.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 from manor.verwalter.scheduler.roles import slots
-from manor.verwalter.scheduler.roles.data_checks import assess_last
+from manor.verwalter.scheduler.roles.data_checks import has_changed_since
 from manor.verwalter.scheduler.roles.volume_hazards import record_served
 from manor.verwalter.scheduler.roles.watch_judge import conclude, gather_evidence
 from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt, reachable_roles
@@ -69,7 +69,7 @@ def _begin(role: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
             down=down_daemons(reachable_roles(role, roles)),
             restarted=_restarted_daemons(role),
         ),
-        fallback=Fallback(version=state.version, changed=changed, risk=data_risk(role, update.target, changed)),
+        fallback=Fallback(version=state.version, changed=changed, risk=find_data_sign(role)),
     )
     if previous is not None and previous.verdict.version == state.version:
         _take_over(watch, previous)
@@ -175,7 +175,7 @@ def _may_run_on_newer_data(role: RoleRound) -> bool:
     """
     check = role.state.data_check
     is_unknown = check is not None and bool(check.baseline)
-    return is_unknown or assess_last(role, role.state.version).safety is Safety.MIGRATED
+    return is_unknown or has_changed_since(role, role.state.version)
 
 
 def _resume(watch: Watch) -> None:

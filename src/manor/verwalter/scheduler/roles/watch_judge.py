@@ -13,14 +13,16 @@ from msgspec.structs import replace
 from manor.model import verdict as rule
 from manor.model.ingress.hangs import HUNG
 from manor.model.role_state import Failure, Fallback, Watch
-from manor.model.rules import watch_policy
 from manor.model.rules.role import RoleRound
-from manor.model.rules.rollback_safety import Assessment, Safety
 from manor.model.rules.starts import instance_reports
+from manor.model.updates.comparison import DataState, describe_rollback
+from manor.model.updates.data import find_data_sign, survey_served
+from manor.model.updates.decision import Action, Data, Setting, Stage, decide
+from manor.model.updates.health_query import why_unhealthy
+from manor.model.updates.settings import describe_veto, find_setting
 from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
-from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, assess_last, assess_now
-from manor.verwalter.scheduler.roles.update_health import why_unhealthy
+from manor.verwalter.scheduler.roles.data_checks import confirm_by_observation
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
 _OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption
@@ -29,8 +31,6 @@ _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
 # A release may take this long over its first requests without counting as hung, or as serving nobody.
 _WARM_UP_MS: Final = 30_000
-# Only the end of work on the data shows whether it was a migration. A verdict waits this long for that.
-_WORK_AWAITED_MS: Final = 30_000
 
 
 class _Measurement(NamedTuple):
@@ -57,9 +57,7 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if watch is None or watch.verdict.outcome != "watching":
         return
     watch.changed_behind = _changed_behind(role, watch)
-    risk = watch_policy.expected_risk(watch.fallback.risk, assess_last(role, watch.fallback.version))
-    obstacle = _why_only_reported(role, watch, risk)
-    watch.verdict = replace(watch.verdict, only_reports=obstacle is not None, only_reports_because=obstacle)
+    _predict(role, watch)
     if watch.baseline.counts is None:
         watch_queries.measure_baseline(role, watch.baseline)
     reachable = watch_pauses.reachable_roles(role, roles)
@@ -72,6 +70,7 @@ def judge_release(role: RoleRound, roles: Iterable[RoleRound], died: Mapping[str
     if evidence and (finding := _confirmed_finding(role, watch, measured)):
         _react(role, watch, finding, evidence)
         return
+    watch.awaited_observation = None
     if evidence and _is_warm(role, watch_queries.after_update_ts(watch)):
         _note_refusals(watch, measured)
     if evidence and role.now - watch.noted_ts >= _NOTE_EVERY_MS and _shown(evidence) != watch.verdict.evidence:
@@ -241,57 +240,69 @@ def _fails_elsewhere(role: RoleRound, watch: Watch) -> bool:
     return any(rule.has_more_errors(old.get(name, Counts()), new[name]) for name in others)
 
 
+def _predict(role: RoleRound, watch: Watch) -> None:
+    """Note in the verdict whether a rollback is already known to be left to an operator."""
+    setting = find_setting(role, watch.verdict.version)
+    data = survey_served(role, watch.fallback)
+    # Only the end of work on the data shows whether it was a migration.
+    expected = Data.UNCHANGED if data.kind is Data.WORKING else data.kind
+    only_reports = decide(Stage.SERVED, expected, setting) is Action.KEEP
+    # By default it is so for every release of a project with data, which is no news.
+    is_news = only_reports and setting != Setting()
+    reason = _explain_keeping(role, watch.fallback, data, setting) if is_news else None
+    watch.verdict = replace(watch.verdict, only_reports=only_reports, only_reports_because=reason)
+
+
 def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
+    """Roll back a release that is clearly worse, or report it."""
+    if not confirm_by_observation(role, watch):
+        return
     is_own = finding.service in (None, *watch_pauses.affected_daemons(role, watch.fallback.changed))
     fallback = watch.fallback if is_own or watch.earlier is None else watch.earlier
-    assessment = _assess_data(role, watch, fallback)
-    if assessment is None:
+    setting = find_setting(role, watch.verdict.version)
+    data = survey_served(role, fallback, _find_obstacle(role, fallback))
+    action = decide(Stage.SERVED, data.kind, setting)
+    if action is Action.WAIT:
+        watch.confirmed_ts = role.now
+        watch.awaited_observation = None
         return
-    obstacle = _obstacle(role, watch, fallback, assessment)
     behind = watch.changed_behind.get(finding.service or "", [])
-    if behind:
-        finding = finding._replace(reason=f"{finding.reason} after a change to {', '.join(behind)}")
-    if obstacle is None and fallback.risk and watch.settings.action == "auto":
-        finding = finding._replace(reason=f"{finding.reason}; the rollback is safe, because {assessment.reason}")
-    watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version, kept_because=obstacle)
-    conclude(role, watch, "worse" if obstacle else "rolled back", finding.reason, evidence)
+    reason = f"{finding.reason} after a change to {', '.join(behind)}" if behind else finding.reason
+    watch.verdict = replace(watch.verdict, service=finding.service, fallback=fallback.version)
     update = role.state.update
+    if action is Action.KEEP:
+        watch.verdict = replace(watch.verdict, kept_because=_explain_keeping(role, fallback, data, setting))
+        conclude(role, watch, "worse", reason, evidence)
+        if update is not None and update.step < len(role.declaration.steps):  # a bad canary must not spread
+            rollback.pause_update(role, reason)
+        return
+    reason += describe_rollback(data, fallback.version)
+    conclude(role, watch, "rolled back", reason, evidence)
     slot = watch_queries.watched_slot(role, watch)
     entries = [role.entry(daemon, slot) for daemon in (*behind, finding.service) if daemon]
-    if obstacle is None and update is None:
-        rollback.roll_back_to(role, fallback.version, Failure(ts=role.now, reason=finding.reason, entries=entries))
-    elif obstacle is None:
-        rollback.revert_update(role, finding.reason, entries)
-    elif update is not None and update.step < len(role.declaration.steps):  # a bad canary must not spread
-        rollback.pause_update(role, finding.reason)
+    if update is None:
+        rollback.roll_back_to(role, fallback.version, Failure(ts=role.now, reason=reason, entries=entries))
+    else:
+        rollback.revert_update(role, reason, entries)
 
 
-def _assess_data(role: RoleRound, watch: Watch, fallback: Fallback) -> Assessment | None:
-    """Return whether the fallback can read the data, or None while that is being found out."""
-    if watch.settings.action != "auto":
-        return assess_last(role, fallback.version)
-    assessment = assess_now(role, fallback.version)
-    is_busy = assessment is not None and assessment.safety is Safety.BUSY
-    if is_busy and role.now < (watch.suspected_ts or 0) + _WORK_AWAITED_MS:
-        role.wake(role.now + FRESH_MS)
-        return None
-    return assessment
-
-
-def _obstacle(role: RoleRound, watch: Watch, fallback: Fallback, assessment: Assessment) -> str | None:
-    """Return why the release is not rolled back."""
+def _find_obstacle(role: RoleRound, fallback: Fallback) -> str | None:
+    """Return what rules a rollback out, whatever the settings are."""
     if role.state.update is None and not rollback.can_return_to(role, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
-    if obstacle := rollback.volume_obstacle(role, fallback.version):
-        return obstacle
-    return _why_only_reported(role, watch, watch_policy.remaining_risk(fallback.risk, assessment))
+    return rollback.volume_obstacle(role, fallback.version)
 
 
-def _why_only_reported(role: RoleRound, watch: Watch, risk: str | None) -> str | None:
-    linked = [partner.name for partner in role.partners if partner.state.version == watch.verdict.version]
-    if linked and risk is None:
-        risk = f"{linked[0]} would be rolled back with it"
-    return watch_policy.why_only_reported(role, watch.settings, risk)
+def _explain_keeping(role: RoleRound, fallback: Fallback, data: DataState, setting: Setting) -> str:
+    """Return why a worse release is not rolled back, with what is known of the schema."""
+    if (veto := describe_veto(setting)) is not None:
+        return f"{veto}; {data.reason}" if data.reason else veto
+    if data.kind not in (Data.UNCHANGED, Data.UNKNOWN):
+        return data.reason
+    sign = fallback.risk or find_data_sign(role)
+    if setting.watch == "auto":
+        return f"{sign}, and {data.reason}"
+    return f"{sign}, and manor cannot tell whether {fallback.version} can read what was written since; {data.reason}"
 
 
 def _new_restart_loops(role: RoleRound, watch: Watch) -> Iterator[str]:

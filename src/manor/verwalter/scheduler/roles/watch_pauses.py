@@ -9,6 +9,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
+from manor.model.updates.excuses import find_outages
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS, watched_slot
 
 _RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down
@@ -34,7 +35,7 @@ def affected_daemons(role: RoleRound, changed: Sequence[str]) -> list[str]:
 
 
 def down_daemons(roles: Iterable[RoleRound]) -> list[str]:
-    return [f"{role.name}/{daemon}" for role in roles for daemon in role.declaration.daemons if role.is_down(daemon)]
+    return [f"{role.name}/{daemon}" for role in roles for daemon in find_outages(role)]
 
 
 def has_all_reports(role: RoleRound, roles: Sequence[RoleRound]) -> bool:
@@ -43,7 +44,7 @@ def has_all_reports(role: RoleRound, roles: Sequence[RoleRound]) -> bool:
 
 
 def interrupt(watch: Watch) -> None:
-    watch.requests_ts = watch.crashes_ts = watch.suspected_ts = None
+    watch.requests_ts = watch.crashes_ts = watch.suspected_ts = watch.confirmed_ts = None
     watch.settle_ms = _RECOVERY_MS
 
 
@@ -53,7 +54,7 @@ def pause_or_resume(role: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
         interrupt(watch)
         return cause
     update = role.state.update
-    # While instances are being replaced, `update_health.py` judges their crashes.
+    # While instances are being replaced, `health_query.py` judges their crashes.
     has_started = update is None or update.is_holding
     if watch.crashes_ts is None and has_started:
         watch.crashes_ts = role.now + watch.settle_ms - SAMPLE_MS
