@@ -295,6 +295,11 @@ class Watch(_State, kw_only=True):
         return (self.earlier or self.fallback).changed
 
     @property
+    def step_ts(self) -> int | None:
+        """Since when the evidence has to confirm a suspicion again. None without one."""
+        return None if self.suspected_ts is None else max(self.suspected_ts, self.confirmed_ts or 0)
+
+    @property
     def is_rolling_back(self) -> bool:
         return self.verdict.outcome == "rolled back" and self.verdict.fallback is not None and self.returned_ts is None
 

@@ -20,8 +20,11 @@ ERROR_MARGIN_MIN: Final = 0.01
 CRASHES_MIN: Final = 3
 CRASH_FACTOR: Final = 3
 CHANCE_MAX: Final = 0.001
+
+# A suspicion is confirmed step by step until it has lasted. Outages, warm-ups and rate limits come in shorter bursts.
 CONFIRM_AFTER_MS: Final = 5_000
 DISMISS_AFTER_MS: Final = 20_000
+LASTING_MS: Final = 60_000
 
 Standing = Literal["open", "confirmed", "dismissed"]  # of a suspicion
 Outcome = Literal["watching", "passed", "inconclusive", "superseded", "rolled back", "worse"]
@@ -118,7 +121,7 @@ def has_more_errors(old: Counts, new: Counts, exposure: float = 1.0) -> bool:
 
 
 def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 1.0) -> Standing:
-    """Judge a suspicion by the requests that followed it. They succeed if it was a short burst of errors."""
+    """Judge a suspicion by the requests since it was last confirmed. They succeed if it was a short burst of errors."""
     if waited_ms >= CONFIRM_AFTER_MS and has_more_errors(old, later, exposure):
         return "confirmed"
     has_recovered = later.requests >= OLD_REQUESTS_MIN and not has_higher_share(old, later, exposure)

@@ -1,6 +1,7 @@
 """One round of a watch: gather the evidence, apply the rule of `model/verdict.py`, and roll back or report.
 
-A finding is first a suspicion. By the time that it is confirmed, a burst of errors is over, and a dead node is known.
+A finding is first a suspicion. It counts once new evidence has kept confirming it for a minute. By then a burst of
+errors is over, and a dead node is known.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_querie
 from manor.verwalter.scheduler.roles.data_checks import confirm_by_observation
 
 _NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
-_OVERTIME_MS: Final = 30_000  # for a suspicion, or an interruption
+_OVERTIME_MS: Final = 30_000  # for the next confirmation of a suspicion, or after an interruption
 _METRICS_AWAITED_MS: Final = 600_000
 _COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
 _EVIDENCE_MAX: Final = 10  # services
@@ -161,6 +162,7 @@ def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
 def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) -> _Finding | None:
     findings = list(_findings(role, watch, measured))
     exhausts_memory = any(evidence.new.oom_kills >= rule.CRASHES_MIN for evidence in measured.evidence)
+    confirmed = next((finding for finding in findings if finding.standing == "confirmed"), None)
     if not findings:
         watch.suspected_ts = None
     elif _fails_elsewhere(role, watch) and not exhausts_memory:
@@ -169,27 +171,29 @@ def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) ->
     elif watch.suspected_ts is None:
         watch.suspected_ts = role.now
     elif all(finding.standing == "dismissed" for finding in findings):
-        watch.requests_ts = watch.suspected_ts
+        watch.requests_ts = watch.step_ts
         watch.suspected_ts = None
+    elif confirmed is not None and role.now < watch.suspected_ts + rule.LASTING_MS:
+        watch.confirmed_ts = role.now
     else:
-        role.wake(watch.suspected_ts + rule.CONFIRM_AFTER_MS)
-        return next((finding for finding in findings if finding.standing == "confirmed"), None)
+        return confirmed
     return None
 
 
 def _findings(role: RoleRound, watch: Watch, measured: _Measurement) -> Iterator[_Finding]:
-    waited_ms = role.now - (watch.suspected_ts or role.now)
+    waited_ms = role.now - (watch.step_ts or role.now)
     by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
     exposure = _exposure(role)
     for evidence in measured.evidence:
         service = evidence.service
+        later = measured.since_suspicion.get(service, Counts())
         if reason := _judge_crashes(role, watch, evidence):
-            yield _Finding(service, reason, by_time)
+            still_crashes = later.crashes > 0 or role.is_down(service)
+            yield _Finding(service, reason, by_time if still_crashes else "open")
         if reason := rule.judge_errors(evidence, watch.baseline.just_before.get(service, Counts()), exposure):
-            later = measured.since_suspicion.get(service, Counts())
             yield _Finding(service, reason, rule.review_errors(evidence.old, later, waited_ms, exposure))
         if _has_hung(role, watch, evidence):
-            still_hangs = service in watch_queries.hanging_daemons(role, watch.suspected_ts, [HUNG])
+            still_hangs = service in watch_queries.hanging_daemons(role, watch.step_ts, [HUNG])
             recovery: rule.Standing = "dismissed" if waited_ms >= rule.DISMISS_AFTER_MS else "open"
             reason = f"{service} hangs: a page that used to be fast has not responded since the release"
             yield _Finding(service, reason, by_time if still_hangs else recovery)
@@ -325,7 +329,7 @@ def _end_if_due(role: RoleRound, watch: Watch, measured: _Measurement) -> None:
     if is_unmeasured:
         until += _METRICS_AWAITED_MS
     elif not evidence or watch.suspected_ts is not None:
-        suspected_at = max(until, watch.suspected_ts or 0)
+        suspected_at = max(until, watch.step_ts or 0)
         overtime_begins_at = min(suspected_at, until + _METRICS_AWAITED_MS)
         until = overtime_begins_at + _OVERTIME_MS
     role.wake(until)

@@ -44,7 +44,7 @@ def has_all_reports(role: RoleRound, roles: Sequence[RoleRound]) -> bool:
 
 
 def interrupt(watch: Watch) -> None:
-    watch.requests_ts = watch.crashes_ts = watch.suspected_ts = watch.confirmed_ts = None
+    watch.requests_ts = watch.crashes_ts = watch.suspected_ts = None
     watch.settle_ms = _RECOVERY_MS
 
 

@@ -58,7 +58,8 @@ def current_counts(role: RoleRound, watch: Watch) -> dict[str, Counts] | None:
 
 
 def counts_since_suspicion(role: RoleRound, watch: Watch) -> dict[str, Counts]:
-    return _read(role, _confirming(role, watch), None) or {}
+    """Return the counts since a suspicion arose, or was last confirmed."""
+    return _read(role, _confirming(role, watch), watched_slot(role, watch)) or {}
 
 
 def counts_after_update(role: RoleRound, watch: Watch) -> dict[str, Counts]:
@@ -75,7 +76,7 @@ def after_update_ts(watch: Watch) -> int | None:
 
 
 def hanging_daemons(role: RoleRound, since: int | None, outcomes: Sequence[str] = (HUNG, STALLED)) -> set[str]:
-    """Return the daemons that have left probes unanswered since a watch's `requests_ts` or `suspected_ts`."""
+    """Return the daemons that have left probes unanswered since a moment that the watch queries."""
     if since is None:
         return set()
     totals = _totals(role, _requests(role, _open_period(role, since)), None) or {}
@@ -104,7 +105,12 @@ def _current(role: RoleRound, watch: Watch) -> dict[str, str]:
 
 
 def _confirming(role: RoleRound, watch: Watch) -> dict[str, str]:
-    return {} if watch.suspected_ts is None else _requests(role, _open_period(role, watch.suspected_ts))
+    return {} if watch.step_ts is None else _outcomes(role, watch.step_ts)
+
+
+def _outcomes(role: RoleRound, since: int) -> dict[str, str]:
+    period = _open_period(role, since)
+    return _requests(role, period) | _crashes(role, period)
 
 
 def _after_update(role: RoleRound, watch: Watch) -> dict[str, str]:
