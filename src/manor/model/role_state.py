@@ -196,12 +196,16 @@ class Failure(_Fixed, frozen=True, kw_only=True):
     # These nodes had volumes that it needs, so the failure says nothing against the version.
     dead_nodes: list[str] = []
 
-    # The daemon that did not come up although no change to the data was seen, and whether it crashed.
+    # The daemon that did not come up, and whether it crashed.
     daemon: str = ""
     crashed: bool = False
 
     # The old release then failed in the same way, so this one does not count as failed.
     is_shared: bool = False
+
+    @property
+    def is_own_fault(self) -> bool:
+        return not (self.manual or self.dead_nodes or self.is_shared)
 
 
 class LeftData(_Fixed, frozen=True, kw_only=True):

@@ -128,6 +128,14 @@ def review_errors(old: Counts, later: Counts, waited_ms: int, exposure: float = 
     return "dismissed" if has_recovered and waited_ms >= DISMISS_AFTER_MS else "open"
 
 
+def fails_alike(evidence: Evidence, restored: Counts) -> bool:
+    """Return whether the old release, once it runs again, has the errors or crashes that were held against the new."""
+    old, new = evidence.old, evidence.new
+    if has_more_errors(old, new):
+        return has_more_errors(old, restored) and restored.error_share * ERROR_FACTOR >= new.error_share
+    return new.crashes > 0 and restored.crashes >= min(new.crashes, CRASHES_MIN)
+
+
 def has_more_repeats(evidence: Evidence) -> bool:
     """Return whether it would look worse if repeats counted. That is no reason to roll back, but one not to pass."""
     # A baseline in which everything failed would excuse any number of them.

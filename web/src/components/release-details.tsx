@@ -46,7 +46,9 @@ export function WatchVerdict({ verdict, result }: { verdict: Verdict; result: Re
     passed: `no worse than ${older}`,
     worse: `worse than ${older}${kept ? `; not rolled back automatically, because ${kept}` : ""}`,
     "rolled back":
-      result === "rolled back" ? `by hand, while being compared with ${older}` : `worse than ${older}, rolled back`,
+      result === "rolled back" && !verdict.fallback
+        ? `by hand, while being compared with ${older}`
+        : `worse than ${older}, rolled back`,
     inconclusive: `too little data to compare with ${older}`,
     superseded: `comparison with ${older} ended by the next release`,
   }[outcome]

@@ -17,7 +17,8 @@ from manor.model.verdict import Verdict
 class ReleaseEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A change in the state of a release.
 
-    `started`: an update to the version began. `rolled back`: by an operator; otherwise it has `failed`.
+    `started`: an update to the version began. `rolled back`: by an operator, or the old release has failed too.
+    Otherwise it has `failed`.
     """
 
     at: int
@@ -60,6 +61,8 @@ def _events_in(state: RoleState) -> Iterator[ReleaseEvent]:
     for version, failure in state.failed.items():
         if failure.manual:
             yield ReleaseEvent(at=failure.ts, kind="rolled back", version=version)
+        elif failure.is_shared:  # this follows the event `failed` in the order of keys
+            yield ReleaseEvent(at=failure.ts, kind="rolled back", version=version, reason=failure.reason)
         else:
             yield ReleaseEvent(at=failure.ts, kind="failed", version=version, reason=failure.reason)
     for verdict in state.verdicts:

@@ -57,7 +57,8 @@ def list_releases(
         release.verdict = verdicts.get(version)
         ending = endings.get(version)
         if failure := role.failed_versions.get(version):
-            release.result, release.reason = ("rolled back", None) if failure.manual else ("failed", failure.reason)
+            release.result = "rolled back" if failure.manual or failure.shared else "failed"
+            release.reason = None if failure.manual else failure.reason
         elif version == role.version:
             release.result = "current"
         elif role.update is not None and version == role.update.to:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import MAX_WAIT_S
 from manor.model.responses import Phase
@@ -162,5 +164,9 @@ def _roll_back(role: RoleRound, update: Update, fault: Fault, stage: Stage, data
             entries = [role.entry(fault.subject, update.target)]
         case _:
             entries = role.failing_entries(update.target)
-    clear_fault(update)
+    version = role.incoming_version
+    culprit = _find_culprit(role, update, fault)
     rollback.undo_update(role, why, entries)
+    if version in role.state.failed:
+        crashed = fault.kind is FaultKind.CRASH
+        role.state.failed[version] = replace(role.state.failed[version], daemon=culprit, crashed=crashed)

@@ -26,7 +26,7 @@ def rollback_target(role: RoleRound) -> str | None:
         return state.slots[update.source].version
     if update is not None and update.phase is not Phase.SWITCHED:
         return state.slots[update.growing].version
-    broken = {version for version, failure in state.failed.items() if not (failure.manual or failure.dead_nodes)}
+    broken = {version for version, failure in state.failed.items() if failure.is_own_fault}
     return next(
         (one for one in reversed(slots.history(role)) if one in role.releases.usable and one not in broken), None
     )

@@ -64,6 +64,7 @@ from manor.verwalter.scheduler.roles.replication_round import (
     ReplicationStages,
     volumes_in_use_by_commands,
 )
+from manor.verwalter.scheduler.roles.shared_failures import note_shared_failure
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
 from manor.volumes.coordinator import Coordinator
@@ -408,6 +409,7 @@ class _Round:
             auto_update.follow_partners,
             self._follow_updates,
             self._judge_release,
+            note_shared_failure,
             self._advance,
             rollout.complete,
             self._follow_updates,

@@ -16,7 +16,7 @@ from manor.model.ingress.outcomes import METRIC, REFUSALS_METRIC
 from manor.model.role_state import Baseline, Watch
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import OPTIONAL_QUERY
-from manor.model.verdict import Counts
+from manor.model.verdict import LASTING_MS, Counts
 
 SAMPLE_MS: Final = 2_000  # cantal's interval
 _JUST_BEFORE_MS: Final = 10_000
@@ -35,6 +35,8 @@ class _Period(NamedTuple):
 
 def watch_queries(role: RoleRound) -> dict[str, str]:
     watch = role.state.watch
+    if watch is not None and (since := after_rollback_ts(role, watch)) is not None:
+        return _outcomes(role, since)
     if watch is None or watch.verdict.outcome != "watching":
         return {}
     queries = _current(role, watch) | _confirming(role, watch) | _after_update(role, watch)
@@ -73,6 +75,18 @@ def after_update_ts(watch: Watch) -> int | None:
         return None
     updated_ts = watch.verdict.until - watch.settings.seconds * 1000
     return max(watch.requests_ts, updated_ts + _DRAIN_MS)
+
+
+def after_rollback_ts(role: RoleRound, watch: Watch) -> int | None:
+    """Return since when the restored release is counted, during the minute after the watch's rollback."""
+    if watch.returned_ts is None or role.state.update is not None or role.state.version != watch.verdict.fallback:
+        return None
+    since = watch.returned_ts + _DRAIN_MS
+    return since if role.now < since + LASTING_MS else None
+
+
+def counts_after_rollback(role: RoleRound, since: int) -> dict[str, Counts]:
+    return _read(role, _outcomes(role, since), role.state.slot) or {}
 
 
 def hanging_daemons(role: RoleRound, since: int | None, outcomes: Sequence[str] = (HUNG, STALLED)) -> set[str]:

@@ -1,0 +1,67 @@
+"""Clear a release that was rolled back, if the old one then fails in the same way.
+
+It stays in `failed`, so that `version: latest` does not start it again and again. But it is not shown as failed.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from manor.model import verdict as rule
+from manor.model.ingress.hangs import HUNG
+from manor.model.reports import Instance
+from manor.model.responses import Phase
+from manor.model.role_state import Failure, Update, Watch
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import RESTARTS_MAX, instance_reports
+from manor.model.updates.deadlines import deadline, start_limit_ms
+from manor.verwalter.scheduler.roles import watch_queries
+from manor.verwalter.scheduler.roles.data_checks import has_changed_since
+
+
+def note_shared_failure(role: RoleRound) -> None:
+    """Compare the old release's failures with those of the one that is being rolled back, or has just been."""
+    state = role.state
+    if state.update is not None and state.update.phase is Phase.REVERTING:
+        version = state.slots[state.update.target].version
+        is_shared = version in state.failed and _starts_alike(role, state.update, state.failed[version])
+    elif state.watch is not None:
+        version = state.watch.verdict.version
+        is_shared = _serves_alike(role, state.watch)
+    else:
+        return
+    failure = state.failed.get(version)
+    # After a migration, the old release's failure is the new one's doing.
+    if not is_shared or failure is None or failure.is_shared or has_changed_since(role, state.version):
+        return
+    finding = f"{state.version} fails in the same way, so {version} does not count as failed"
+    state.failed[version] = replace(failure, is_shared=True, reason=f"{failure.reason}; {finding}")
+    role.say(finding)
+
+
+def _starts_alike(role: RoleRound, update: Update, failure: Failure) -> bool:
+    if failure.daemon not in role.state.slots[update.source].daemons:
+        return False
+    instances = [instance for _, instance in instance_reports(role, failure.daemon, update.source)]
+    if failure.crashed:
+        return any(map(_keeps_crashing, instances))
+    limit_ms = start_limit_ms(role, failure.daemon)
+    starts = (instance.since for instance in instances if instance.state in ("starting", "unhealthy"))
+    return any(role.now >= deadline(role, since, limit_ms) for since in starts)
+
+
+def _keeps_crashing(instance: Instance) -> bool:
+    is_looping = instance.restarts > RESTARTS_MAX and (instance.state != "ready" or bool(instance.crash_loop))
+    return is_looping or instance.state == "failed" or instance.cannot_start
+
+
+def _serves_alike(role: RoleRound, watch: Watch) -> bool:
+    since = watch_queries.after_rollback_ts(role, watch)
+    evidence = next((one for one in watch.verdict.evidence if one.service == watch.verdict.service), None)
+    # A few seconds of errors may only be the old release's warm-up.
+    if since is None or evidence is None or role.now < since + rule.DISMISS_AFTER_MS:
+        return False
+    restored = watch_queries.counts_after_rollback(role, since).get(evidence.service, rule.Counts())
+    if rule.is_doubtful(evidence):
+        return rule.fails_alike(evidence, restored)
+    return evidence.service in watch_queries.hanging_daemons(role, since, [HUNG])
