@@ -1,22 +1,34 @@
 #!/bin/sh -e
 # Describes the schema of each database, and the rows of the tables whose names match $1.
 # lithos/fingerprints/schema.py reads the lines that start with `has-`.
-# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
+# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes or runs a long query.
 . ./mysql_login.sh
 can_log_in || unavailable
 query() { sql --default-character-set=utf8mb4 -NB "$@"; }
 # A statement may follow a comment, or another statement.
 start='(^|[;\n]|[*]/)[[:space:]]*'
-writers=$(query <<SQL
+is_busy="
 select count(*) from information_schema.processlist
 where id <> connection_id() and (
     lower(info) regexp '$start(alter|create|drop|rename)[[:space:]]' and lower(info) not like '%temporary table%'
-    or find_in_set(substring_index(host, ':', 1), '$2')
-        and lower(info) regexp '$start(insert|update|delete|replace|commit)'
-)
+    or find_in_set(substring_index(host, ':', 1), '$2') and (
+        lower(info) regexp '$start(insert|update|delete|replace|commit)'
+        or command in ('Query', 'Execute') and time > 1
+    )
+);"
+# The server keeps no record of a client's last statement, so look again and again while an instance is starting.
+samples=$is_busy
+for _ in ${2:+1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20}; do
+    samples="$samples do sleep(0.03); $is_busy"
+done
+writers=$(printf '%s\n' "$samples" | query)
+# Only a login with the PROCESS privilege sees open transactions.
+[ -z "$2" ] || writers=$writers$(query 2>/dev/null <<SQL || true
+select count(*) from information_schema.innodb_trx join information_schema.processlist on id = trx_mysql_thread_id
+where trx_rows_modified > 0 and find_in_set(substring_index(host, ':', 1), '$2')
 SQL
 )
-[ "$writers" = 0 ] || exit 75
+case $writers in *[1-9]*) exit 75 ;; esac
 own="('mysql', 'information_schema', 'performance_schema', 'sys')"
 query <<SQL
 set lock_wait_timeout = 2;

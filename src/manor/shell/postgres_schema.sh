@@ -1,7 +1,7 @@
 #!/bin/sh -e
 # Describes the schema of each database, and the rows of the tables whose names match $1.
 # lithos/fingerprints/schema.py reads the lines that start with `has-`.
-# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes.
+# Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes or runs a long query.
 # Partitions and temporary tables are left out, because they come and go without a migration.
 . ./postgres_login.sh
 export PGCONNECT_TIMEOUT=3 PGOPTIONS='-c lock_timeout=2s -c statement_timeout=5s'
@@ -14,8 +14,9 @@ select exists (
         state <> 'idle' and query ~* (:'start' || '(alter|create|drop)\s+(?!temp)')
         or host(client_addr) = any(string_to_array(:'starting', ',')) and (
             backend_xid is not null
+            or state = 'active' and query_start < now() - interval '1s'
             or query ~* (:'start' || '(insert|update|delete|alter|create|drop)')
-                and state_change > now() - interval '2s'
+                and state_change > now() - interval '4s'
         )
     )
 )

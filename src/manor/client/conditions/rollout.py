@@ -17,6 +17,7 @@ from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
+from manor.model.updates.ways_out import describe_ways_out
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.
 FIRST_RELEASE_WITHIN_S: Final = 180.0
@@ -275,6 +276,8 @@ class _Project:
         if migrations := self._services.completed_jobs(role):
             outcome += f" What {', '.join(migrations)} did to the data is not undone."
         remedy = f"{outcome} {self._advise()}"
+        if (update := role.update) is not None and update.to == self.version and update.awaits_fix:
+            remedy = f"{outcome}\n{describe_ways_out(self.name, update)}"
         if failed is not None and failed.dead_nodes:
             remedy = f"{outcome} Start {name_nodes(failed.dead_nodes)} and try again; `manor status` has alternatives."
         entries = (failed and failed.entries) or [(role.update and role.update.unready_entry) or ""]
@@ -289,10 +292,8 @@ class _Project:
             return f"{wait}, and {shortage}." if shortage else f"{wait}."
         if update is not None and update.to == self.version and update.overdue:
             reason = update.kept_because or "this image may have changed the data in its volume"
-            remedy = f"first run `manor rollback -p {self.name}` to return to {role.version}"
-            if update.awaits_fix:
-                remedy = f"if {role.version} can still use the data, `manor rollback -p {self.name}` returns to it"
-            return f"It is not rolled back, because {reason}; {remedy}."
+            remedy = f"; first run `manor rollback -p {self.name}` to return to {role.version}"
+            return f"It is not rolled back, because {reason}{'' if update.awaits_fix else remedy}."
         if update is not None and update.to == self.version:
             return f"It is not rolled back; `manor rollback -p {self.name} {role.version}` does that."
         if shortage:
@@ -335,7 +336,7 @@ class _Obstacles(msgspec.Struct):
             message = problem.message.removeprefix(f"{name}: ")
             if problem.kind == Kind.CRASH_LOOP and is_retried:
                 found[problem.kind, problem.subject] = Trouble(name, f"{message}; retrying", [problem.subject or ""])
-            elif problem.kind == Kind.UPDATE_STUCK and problem.subject:
+            elif problem.kind == Kind.UPDATE_STUCK and problem.subject and problem.subject not in role.given_up:
                 entry = (update and update.unready == problem.subject and update.unready_entry) or problem.subject
                 found[problem.kind, problem.subject] = Trouble(name, message, [entry], problem.remedy)
             elif problem.kind in (Kind.ROLE_FROZEN, Kind.UNPLACEABLE):

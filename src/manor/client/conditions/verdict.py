@@ -43,10 +43,10 @@ class NotWorse(msgspec.Struct, frozen=True):
         verdict = role.verdict
         if verdict is None or verdict.version != self.version:
             return Done([])
-        if verdict.outcome == "watching" and verdict.only_reports:
+        if verdict.outcome == "watching" and verdict.only_reports_because:
             advice = f"if it fails, `manor rollback -p {self.project}` returns to the release before"
-            cause = f", because {visible(verdict.only_reports_because)}" if verdict.only_reports_because else ""
-            return Done([f"{self.project}: do not count on an automatic rollback of {self.version}{cause}; {advice}"])
+            cause = f"because {visible(verdict.only_reports_because)}; {advice}"
+            return Done([f"{self.project}: do not count on an automatic rollback of {self.version}, {cause}"])
         if verdict.outcome == "watching":
             return Done([])
         return _conclude(self.project, verdict, [])
@@ -138,7 +138,7 @@ def _conclude(project: str, verdict: Verdict, failures: list[str]) -> Outcome[li
             return Failed(
                 f"{project}: {version} is worse than {verdict.compared_with}: {verdict.reason}\n"
                 f"It still runs, because {verdict.kept_because}. "
-                f"Deploy a fix, or run `manor rollback -p {project} {verdict.fallback}` if that is safe."
+                f"Deploy a fix, or run `manor rollback -p {project} {verdict.fallback}` if that can use the data."
             )
         case "passed":
             return Done([f"{project}: {version} has passed{evidence}", *warnings])

@@ -26,6 +26,7 @@ from manor.deployment.release import BuiltRelease
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.updates.data_variables import find_data_variable
 
 
 def finish_release(
@@ -51,7 +52,9 @@ def finish_release(
         )
         for service in release.built(spec.daemons)
     }
-    section = replace(spec.project, mounts=counted_mounts(release, compiled.sources))
+    section = replace(
+        spec.project, mounts=counted_mounts(release, compiled.sources), data_variable=_data_variable(compiled.configs)
+    )
     spec = replace(spec, daemons={**spec.daemons, **daemons}, project=_with_host_access(section, compiled.configs))
     spec = spec.with_role(update={**spec.update_options, "up-timeout": up_timeout(release)})
     warnings = find_start_first_databases(project, release, read_files)
@@ -89,6 +92,15 @@ def _with_host_access(section: ProjectSection, configs: Mapping[str, ContainerCo
         host_network=sorted(str(name) for name, config in configs.items() if config.host_network),
         host_gateway=sorted(str(name) for name, config in configs.items() if _names_gateway(config)),
     )
+
+
+def _data_variable(configs: Mapping[str, ContainerConfig]) -> str:
+    """Return a variable of any service that suggests a database or queue. Of a secret, only the name tells."""
+    found = (
+        find_data_variable({**dict.fromkeys(config.secret_environ, ""), **config.environ})
+        for config in configs.values()
+    )
+    return str(min(filter(None, found), default=""))
 
 
 def _names_gateway(config: ContainerConfig) -> bool:

@@ -101,7 +101,7 @@ class _Follower:
         return "\n".join(filter(None, [f"{trouble.role}: {cause}{lines}", trouble.remedy, warning]))
 
     def _check_schema(self, project: str, role: RoleInfo) -> str | None:
-        """Return a warning about the data that a rollback leaves. A crash is rolled back whatever it has migrated."""
+        """Return a warning about the data that a rollback leaves, as when the old instances have run throughout."""
         from manor.deployment.plan.schema_change import describe_leftover_migration
 
         target = self._targets[project]

@@ -22,7 +22,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
 from manor.lithos.databases.running import RunningServer, servers_among
-from manor.lithos.fingerprints.outside import uses_outside_database
+from manor.lithos.fingerprints.outside import describe_data_use, uses_outside_database
 from manor.lithos.fingerprints.schema import Unobservable
 from manor.lithos.fingerprints.servers import ServerBusy, server_fingerprint
 from manor.lithos.fingerprints.sqlite import sqlite_fingerprint
@@ -42,7 +42,6 @@ from manor.lithos.stores.usage import one_process_each
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
 from manor.volumes.engines import RABBITMQ, REDIS, SERVERS
 
-_QUIET_AFTER_NS: Final = 4 * 10**9
 _FILE_CLOCK_LAG_NS: Final = 20 * 10**6
 _SQLITE_FILES_MAX: Final = 20
 # Caches and queues, which have no schema to migrate.
@@ -65,6 +64,7 @@ class Project:
         starting_addresses: those of its instances that are not ready.
         started_ns: when containers of its entries were launched.
         ready: the entries whose instances all are.
+        exited: those with no instance that runs.
     """
 
     volumes: Mapping[str, Callable[[], Path]]
@@ -73,6 +73,7 @@ class Project:
     starting_addresses: Collection[str] = ()
     started_ns: Collection[tuple[str, int]] = ()
     ready: Collection[str] = ()
+    exited: Collection[str] = ()
 
     @property
     def processes(self) -> Processes:
@@ -158,6 +159,7 @@ class ProjectObserver:
                     elif baseline is not None:
                         self._compare(request, project, name, top, scan)
                     yield _judge_files(request, baseline, name, scan)
+                    yield self._find_work(request, project, name, scan)
                 yield from _find_unserved(name, top, scan, running)
                 yield from _observe_sqlite(request, baseline if is_first else None, name, top, scan)
         except Unobservable as error:
@@ -184,6 +186,18 @@ class ProjectObserver:
             raise Unobservable(f"the volume `{name}` cannot be read") from error
         if path is not None:
             baseline.rewritten = f"{path!a} in the volume `{name}` was rewritten before the release was ready"
+
+    def _find_work(self, request: DataRequest, project: Project, name: str, scan: VolumeScan) -> DataObservation:
+        """Report recent writes to a volume, if a new instance that is not ready may have made them."""
+        baseline = self._baseline
+        if baseline is None:
+            return DataObservation()
+        starting = baseline.started_ns.keys() - {*baseline.compared, *project.exited}
+        writers = self._writers.get(name)
+        written = (path for path in scan.recent if writers is None or not writers.is_old_release_only(path))
+        if any(name in request.entries[entry] for entry in starting) and any(written):
+            return DataObservation(work=f"files in the volume `{name}` are being written")
+        return DataObservation()
 
     def _store(self) -> None:
         try:
@@ -225,18 +239,14 @@ def _suspect_since_ns(baseline: _Baseline, request: DataRequest, name: str) -> i
 
 def _judge_files(request: DataRequest, baseline: _Baseline | None, name: str, scan: VolumeScan) -> DataObservation:
     """Describe a volume that the update can write to."""
-    doubt = work = ""
+    doubt = ""
     if scan.directories:
         doubt = f"the volume `{name}` holds data of {scan.directories[min(scan.directories)].name}"
     elif scan.other_store:
         doubt = f"the volume `{name}` holds a database that manor cannot read, {scan.other_store!a}"
     elif request.baseline and (baseline is None or name not in baseline.listings):
         doubt = f"the files of the volume `{name}` were not listed before the update"
-    if baseline is not None and time.time_ns() - scan.changed_ns < _QUIET_AFTER_NS:
-        unready = baseline.started_ns.keys() - set(baseline.compared)
-        if any(name in request.entries[entry] for entry in unready):
-            work = f"files in the volume `{name}` are being written"
-    return DataObservation(file_doubt=doubt, work=work)
+    return DataObservation(file_doubt=doubt)
 
 
 def _find_unserved(
@@ -288,6 +298,10 @@ def _observe_container(
     container: Container, servers: Collection[RunningServer], project: Project
 ) -> Iterator[DataObservation]:
     service = container.service
+    if servers:
+        yield DataObservation(data_sign=f"{service} runs {next(iter(servers)).engine.name}")
+    elif (use := describe_data_use(container.pids)) is not None:
+        yield DataObservation(data_sign=f"{service} {use}")
     if uses_outside_database(container.pids, project.own_hosts):
         yield DataObservation(unobserved=f"{service} uses a database that manor cannot observe")
     engines = [server.engine.name for server in servers if server.engine not in _SCHEMALESS]

@@ -1,4 +1,4 @@
-"""Find out whether a container uses a database outside its project or of an unknown kind.
+"""Find out whether a container uses a database or queue, and whether that is one that manor cannot observe.
 
 Its connections and its variables tell. Neither is enough: a connection may be closed, and a setting be in a file.
 """
@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel.tcp_sockets import LISTEN, address_of, port_of, read_sockets
+from manor.model.updates.data_variables import find_data_variable
 
 _PORTS: Final = frozenset({3306, 5432, 5433, 6432, 6543, 25060})  # of PostgreSQL and MySQL, also pooled or hosted
 _UNREADABLE_PORTS: Final = frozenset({1433, 1521, 5984, 7687, 9042, 26257, 27017})  # of engines without a fingerprint
+_QUEUE_PORTS: Final = frozenset({1883, 4222, 5671, 5672, 6379, 6380, 9092})  # MQTT, NATS, AMQP, Redis, Kafka
 _URL: Final = re.compile(
     r"(?:jdbc:)?(?P<scheme>postgres(?:ql)?|postgis|pgsql|ecto|mysql2?|trilogy|mariadb|"
     r"(?P<unreadable>mongodb|mssql|sqlserver|oracle|libsql|cockroachdb|clickhouse|neo4j|couchdb))"
@@ -27,20 +29,26 @@ _HOST_VARIABLE: Final = re.compile(
 )
 _CONNECTION_STRING: Final = re.compile(r"(?:^|[;: ])(?:host|server)=(?:tcp:)?([^;:, ]+)", re.IGNORECASE)
 _NAMES_DATABASE: Final = re.compile(r"\b(dbname|database|initial catalog)=", re.IGNORECASE)
+_NAME_MAX: Final = 100
 _LOCAL: Final = ("", "localhost", "127.0.0.1")
 
 
 def uses_outside_database(pids: Collection[int], own_hosts: Collection[str]) -> bool:
     """Return whether a container's processes do. `own_hosts` are the names and addresses of the project's services."""
-    for pid in pids:
-        with contextlib.suppress(OSError):  # it has exited
-            if names_outside_database(_read_variables(pid), own_hosts):
-                return True
-    # The first process that is still there has the sockets of all.
-    for pid in pids:
-        with contextlib.suppress(OSError):
-            return any(port in _UNREADABLE_PORTS or host not in own_hosts for host, port in _database_peers(pid))
-    return False
+    if any(names_outside_database(variables, own_hosts) for variables in _environments(pids)):
+        return True
+    peers = _peers(pids, _PORTS | _UNREADABLE_PORTS)
+    return any(port in _UNREADABLE_PORTS or host not in own_hosts for host, port in peers)
+
+
+def describe_data_use(pids: Collection[int]) -> str | None:
+    """Say what suggests that a container's processes use a database or queue, wherever that runs."""
+    for variables in _environments(pids):
+        if (name := find_data_variable(variables)) is not None:
+            return f"has the variable {name[:_NAME_MAX]!a}, which suggests a database or queue"
+    for _, port in _peers(pids, _PORTS | _UNREADABLE_PORTS | _QUEUE_PORTS):
+        return f"connects to port {port}, which suggests a database or queue"
+    return None
 
 
 def names_outside_database(variables: Mapping[str, str], own_hosts: Collection[str]) -> bool:
@@ -60,19 +68,25 @@ def names_outside_database(variables: Mapping[str, str], own_hosts: Collection[s
     return False
 
 
-def _read_variables(pid: int) -> dict[str, str]:
-    assignments = Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace").split("\0")
-    return {name: value for name, _, value in (assignment.partition("=") for assignment in assignments)}
+def _environments(pids: Collection[int]) -> Iterator[dict[str, str]]:
+    for pid in pids:
+        try:
+            assignments = Path(f"/proc/{pid}/environ").read_bytes().decode(errors="replace").split("\0")
+        except OSError:  # it has exited
+            continue
+        yield {name: value for name, _, value in (assignment.partition("=") for assignment in assignments)}
 
 
-def _database_peers(pid: int) -> Iterator[tuple[str, int]]:
-    """Yield the other hosts to whose database ports there is a connection, or was in the last minute."""
-    sockets = list(read_sockets(str(pid), "tcp"))
-    with contextlib.suppress(FileNotFoundError):  # IPv6 is off
-        sockets += read_sockets(str(pid), "tcp6")
-    for socket in sockets:
-        port = port_of(socket.remote)
-        if socket.state != LISTEN and port in _PORTS | _UNREADABLE_PORTS:
-            address = address_of(socket.remote)
-            if not address.is_loopback:
-                yield str(address), port
+def _peers(pids: Collection[int], ports: Collection[int]) -> list[tuple[str, int]]:
+    """Return the other hosts to one of whose ports there is a connection, or was in the last minute."""
+    # The first process that is still there has the sockets of all.
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            sockets = list(read_sockets(str(pid), "tcp"))
+            with contextlib.suppress(FileNotFoundError):  # IPv6 is off
+                sockets += read_sockets(str(pid), "tcp6")
+            remotes = [
+                socket.remote for socket in sockets if socket.state != LISTEN and port_of(socket.remote) in ports
+            ]
+            return [(str(address_of(one)), port_of(one)) for one in remotes if not address_of(one).is_loopback]
+    return []

@@ -20,6 +20,7 @@ from manor.lithos.instance.own_ids import closing_fd
 from manor.volumes.engines import Engine, directory_owner, servers_in
 
 SCAN_WITHIN_S: Final = 4.0
+_QUIET_AFTER_NS: Final = 4 * 10**9
 _FILES_MAX: Final = 200_000
 _PAGE_BYTES_MIN: Final = 512
 _HEADER_BYTES: Final = 32
@@ -38,6 +39,7 @@ class VolumeScan(msgspec.Struct):
         directories: those that are a database as a whole, with its engine. Their files are not listed.
         other_store: a file that belongs to a database of another kind.
         changed_ns: when the newest file changed in any way.
+        recent: the files that have changed in the last few seconds.
     """
 
     files: Listing = {}
@@ -45,6 +47,7 @@ class VolumeScan(msgspec.Struct):
     directories: dict[str, Engine] = {}
     other_store: str = ""
     changed_ns: int = 0
+    recent: list[str] = []
 
 
 def files_open_for_update(pids: Iterable[int]) -> set[tuple[int, int]]:
@@ -111,6 +114,8 @@ def _add_file(scan: VolumeScan, top: int, path: str, status: os.stat_result) -> 
     if not status.st_size:
         return
     scan.changed_ns = max(scan.changed_ns, status.st_ctime_ns)
+    if time.time_ns() - status.st_ctime_ns < _QUIET_AFTER_NS:
+        scan.recent.append(path)
     header = b""
     # Databases consist of pages, so few uploads have to be opened.
     if status.st_size % _PAGE_BYTES_MIN == 0 or looks_like_database(path, b""):

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from manor.lithos.fingerprints.observer import Project, ProjectObserver
 
 _SERVING: Final = ("ready", "completed")
+_EXITED: Final = ("waiting", "failed")
 
 
 class DataObserver:
@@ -117,8 +118,9 @@ class DataObserver:
             log.warning("cannot observe the data of %s: %s", sandbox, error)
             reason = f"{services.node} cannot observe the data"
             observation = DataObservation(id=request.id, unobserved=reason, file_doubt=reason)
-        work = next(self._start_periods(request, statuses), observation.work)
-        self.observations[sandbox] = replace(observation, work=work)
+        if not observation.work and (period := next(self._start_periods(request, statuses), None)):
+            observation = replace(observation, work=period, only_start_period=True)
+        self.observations[sandbox] = observation
         self._responded()
 
     def _start_periods(self, request: DataRequest, statuses: Iterable[InstanceStatus]) -> Iterator[str]:
@@ -164,6 +166,7 @@ class DataObserver:
             starting_addresses=[address for backend in backends for address in backend.starting_addresses],
             started_ns=[(entry, int((started_at + wall_offset_s()) * 1e9)) for entry, started_at in starts],
             ready={entry for entry, _ in entries} - {entry for entry, state in entries if state not in _SERVING},
+            exited={entry for entry, _ in entries} - {entry for entry, state in entries if state not in _EXITED},
         )
 
     def _own_hosts(self, sandbox: str, services: ServiceMap) -> Iterator[str]:

@@ -12,6 +12,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
+from manor.model.updates.ways_out import describe_ways_out
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
@@ -308,6 +309,8 @@ def _rolled_back(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterato
     if failure is not None and not failure.manual and not is_dismissed:
         remedy = "Find the cause in its output, then deploy a fixed release, or the running one again."
         command = logs_command(snapshot, name)
+        if failure.shared:
+            remedy = "Look for a cause that both releases share. Once that is fixed, deploy it again."
         if failure.dead_nodes:
             remedy = f"Deploy it again once {name_nodes(failure.dead_nodes, 'is', 'are')} back."
             command = ("manor", "node", "list")
@@ -366,15 +369,24 @@ def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Pr
     instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
     unready = [instance for instance in instances if instance.state != "ready"]
     reason = f", because {update.kept_because}" if update.kept_because else ""
-    way_out = f"{'deploy a fix, or ' if update.awaits_fix else ''}run `manor rollback -p {name}`"
+    fault = role.given_up.get(daemon)
+    if fault is None:
+        message = f"{daemon} is still not ready, and {update.to} will not roll back by itself{reason}"
+        message += _first_error(unready)
+        way_out = f"{'deploy a fix, or ' if update.awaits_fix else ''}run `manor rollback -p {name}`"
+        remedy = f"If its output shows an import or a data upgrade, wait. If not, {way_out}."
+    else:
+        message = f"{daemon} {fault}; {update.to} is not rolled back{reason}"
+        remedy = describe_ways_out(name, update)
+    is_serving = len(unready) < len(instances)
     yield snapshot.problem(
         Kind.UPDATE_STUCK,
-        "critical",
-        f"{daemon} is still not ready, and {update.to} will not roll back by itself{reason}{_first_error(unready)}",
+        "warning" if is_serving and fault is None else "critical",
+        message,
         role=name,
         subject=daemon,
         instances=unready,
-        remedy=f"If its output shows an import or a data upgrade, wait. If not, {way_out}.",
+        remedy=remedy,
         command=logs_command(snapshot, name, daemon),
     )
 

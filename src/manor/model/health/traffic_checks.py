@@ -51,7 +51,7 @@ def _worse_release(
         if behind := _changed_behind(snapshot, name, verdict.service):
             evidence += f", after a change to {', '.join(behind)}"
     target = [verdict.fallback] if verdict.fallback and role.update is None else []
-    advice = "Deploy a fix, or roll back if that is safe."
+    advice = f"Deploy a fix, or roll back if {verdict.fallback} can use the data as it is now."
     command = ("manor", "rollback", "-p", name, *target)
     if verdict.fallback in role.failed_versions:
         advice = "The earlier release fails too, so check its output and data, and deploy a fix."

@@ -35,7 +35,7 @@ def list_announcements(role: str, events: Sequence[ReleaseEvent], state: RoleSta
         elif event.kind == "failed":
             text = f"is being rolled back automatically: {event.reason}"
         elif event.kind == "rolled back":
-            text = "is being rolled back by an operator"
+            text = "is being rolled back by an operator" if event.reason is None else f"was rolled back: {event.reason}"
         else:
             continue
         announcements.append(

@@ -12,7 +12,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound
 from manor.model.updates.deadlines import up_timeout_ms
-from manor.model.updates.detectors import find_faults, find_stall, note_evidence
+from manor.model.updates.detectors import find_faults, find_stall, find_starts, note_evidence
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.health_query import find_health_wait
 from manor.model.updates.states import UpdateState, clear_fault, state_of
@@ -111,9 +111,11 @@ def _wait(role: RoleRound, update: Update, wait: Wait | None) -> None:
     state = state_of(update)
     if state in (UpdateState.PAUSED, UpdateState.REVERTING):
         return
-    if state is UpdateState.WAITING or (wait is not None and wait.clock is Clock.SUSPENDED):
+    # A start that is kept has a deadline of its own, which a new leader cannot see until the node has reported.
+    is_start_kept = update.kept_because is not None and any(find_starts(role, update))
+    if is_start_kept or (wait is not None and wait.clock is Clock.SUSPENDED):
         _suspend_timeout(role, update)
-    if update.unready is not None and update.kept_because is not None:
+    if update.unready is not None and update.kept_because is not None and not update.rollback:
         _show(role, Wait(WaitKind.DATA, update.unready, update.kept_because))
     _show(role, wait)
     if state is UpdateState.DECIDING:

@@ -1,0 +1,21 @@
+"""Tell from a container's variables whether it may use a database or a queue. A false hit only keeps a bad release."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+_STORES: Final = (
+    "postgres(?:ql)?|postgis|pgsql|mysql2?|mariadb|mssql|sqlserver|oracle|libsql|turso|cockroachdb|clickhouse|neo4j|"
+    "couchdb|cassandra|mongo(?:db)?|dynamodb|elasticsearch|opensearch|supabase|firebase|firestore|"
+    "rediss?|valkey|amqps?|rabbitmq|kafka|nats|sqs|mqtts?"
+)
+_WORDS: Final = "db|database|datasource|sql|pg(?:host|database|user|password)|connectionstrings?|broker|queue|bucket"
+_NAME: Final = re.compile(rf"(?:\A|[_.-])(?:{_STORES}|{_WORDS})(?:\Z|[_.-])", re.IGNORECASE)
+_URL: Final = re.compile(rf"jdbc:|(?:{_STORES}|ecto|trilogy|s3)(?:\+\w+)?://", re.IGNORECASE)
+
+
+def find_data_variable(variables: Mapping[str, str]) -> str | None:
+    """Return the name of a variable that suggests one, by that name or by its URL."""
+    return min((name for name, value in variables.items() if _NAME.search(name) or _URL.match(value)), default=None)

@@ -1,0 +1,13 @@
+"""Tell the user what to do about an update that is kept because of its data."""
+
+from __future__ import annotations
+
+from manor.model.responses import Update
+
+
+def describe_ways_out(project: str, update: Update) -> str:
+    """Return the three choices. The rollback precedes the restore, or the new release would migrate again."""
+    return (
+        f"Deploy a fix, which keeps the data. Or `manor rollback -p {project}` starts {update.from_} on the data as it"
+        f" is; if it cannot use that, go on with `manor backup restore {project} --before {update.to}`."
+    )
