@@ -48,6 +48,9 @@ PROJECTS = {
     "migration": ("x-manor: {before-deploy: migrate}", ""),
     "compatible migration": ("x-manor: {before-deploy: migrate}", "x-manor: {update: {watch: rollback}}"),
     "pause on failure": ("deploy: {update_config: {failure_action: pause}}", ""),
+    "auto": ("volumes: ['data:/data']", "volumes: {data: {}}\nx-manor: {update: {watch: auto}}"),
+    "auto without a volume": ("environment: {DB_HOST: db.test}", "x-manor: {update: {watch: auto}}"),
+    "queue elsewhere": ("environment: {JOBS: 'amqp://queue.test'}", ""),
     "alert": ("", "x-manor: {update: {watch: alert}}"),
     "unwatched": ("", "x-manor: {update: {watch: 'off'}}"),
 }
@@ -93,11 +96,11 @@ def observe_update(shop):
 
 def observe_bad_release(shop):
     shop.deploy("v2", "web")
-    shop.run(70)
+    shop.run(100)
     if shop.state.watch is None:
         return Effect.UNWATCHED
     assert shop.verdict.only_reports == (shop.verdict.outcome == "worse")
-    if "the rollback is safe" in shop.verdict.reason:
+    if "compared" in shop.verdict.reason and "no fingerprint" not in shop.verdict.reason:
         return Effect.ROLLED_BACK_IF_SAFE
     return {"rolled back": Effect.ROLLED_BACK, "worse": Effect.REPORTED}[shop.verdict.outcome]
 
@@ -140,10 +143,10 @@ def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, opt
 @pytest.mark.parametrize(
     ("options", "ending"),
     [
-        (f"deploy: {{{STOP_FIRST}}}", "30 s\na new instance that crashes is rolled back while they wait"),
+        (f"deploy: {{{STOP_FIRST}}}", "30 s\na new instance that fails is rolled back"),
         (
             "volumes: [data:/data]",
-            "while they wait\none that hangs is rolled back if that is safe",
+            "30 s\na new instance that fails is rolled back, unless it has changed the data",
         ),
         (
             "deploy: {update_config: {order: stop-first, failure_action: pause}}",

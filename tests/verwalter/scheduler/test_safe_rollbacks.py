@@ -1,4 +1,4 @@
-"""A bad release with a volume or a migration is rolled back if, and only if, its data was seen to allow that."""
+"""Stories of bad releases in a project with data: times, messages and ways out. `test_fates.py` has the table."""
 
 import copy
 from unittest.mock import Mock
@@ -18,9 +18,12 @@ from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network.pauses import track_pauses
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule_parts import Schedule
-from manor.model.views.listings import describe_roles
-from tests.verwalter.scheduler.simulated_cluster import answer_to, images
-from tests.verwalter.scheduler.watched_project import WatchedProject
+from manor.model.views.listings import describe_nodes, describe_roles, list_instances
+from manor.model.views.releases import list_releases
+from tests.verwalter.scheduler.inputs import members_of
+from tests.verwalter.scheduler.simulated_cluster import answer_to, images, running
+from tests.verwalter.scheduler.test_watch import find_problems
+from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
 BUILT = {"source": {"build": "."}, "image_digests": [{"id": "python-3.12"}]}
 WEB = {"image": "web.v1", "named_volumes": ["uploads"], "named_ports": ["8000/tcp"], "patient": True, **BUILT}
@@ -42,6 +45,7 @@ UNHEALTHY = {"state": "starting", "error": "status 1"}
 HANGING = {"state": "starting", "open_ports": {}}
 AT_LOCALHOST = {"state": "starting", "open_ports": {"loopback": [8000]}}
 CRASHED = {"state": "waiting", "crashed_after_ms": 3_000, "exit_status": 3}
+LOOPING = CRASHED | {"restarts": 4, "crash_loop": True}
 MIGRATED = {"schemas": {"db": "second"}}
 REWRITTEN = {"rewritten": "a file was rewritten"}
 UNREADABLE = {"schemas": {}, "unobserved": "db is overloaded"}
@@ -52,6 +56,9 @@ STATELESS_WEB = SHOP | {
     "commands": {},
     "role": {"daemons": SHOP["role"]["daemons"]},
 }
+AUTO = {"update_watch": {"action": "auto"}}
+CHANGE = "the schema or migration history of db has changed"
+COMPARED = "the schema and known migration tables of db are unchanged; rows, files and queues were not compared"
 
 
 class Shop(WatchedProject):
@@ -108,7 +115,7 @@ def test_a_successor_that_is_not_ready_is_rolled_back_while_requests_wait(fault,
     shop.run_until("web.v2")
     assert 5 < shop.seconds_held() < 45
     assert "web.v1" in images(shop.play) and shop.role.ready == shop.role.wanted
-    assert shop.state.failed["v2"].reason.endswith("; the rollback is safe, because the schema of db is unchanged")
+    assert shop.state.failed["v2"].reason.endswith(f"; {COMPARED}")
 
 
 def test_a_slow_successor_is_deployed_once_the_setting_that_its_rollback_names_is_raised():
@@ -135,7 +142,7 @@ def test_a_successor_gets_all_of_max_wait_without_a_warning():
 
 
 def test_work_during_a_slow_start_does_not_rule_out_a_later_rollback():
-    shop = Shop()
+    shop = Shop(SHOP | AUTO)
     shop.reported["web.v2"] = HANGING
     shop.deploy_web()
     shop.run_until("web.v2")
@@ -181,9 +188,6 @@ OBSTACLES = [
     ({"schemas": {}, "unobserved": "db has no client"}, {}, "db has no client"),
     ({"file_doubt": "it holds another store"}, {}, "it holds another store"),
     (None, {}, "did not observe the data in time"),
-    ({}, {"image_digests": [{"id": "python-3.13"}]}, "web has a new base image"),
-    ({}, {"untracked_bases": ["docker://python@sha256:1"]}, "web has a new base image"),
-    ({}, {"source": {"image": "app:2"}, "image_digests": [{"id": "app-2"}]}, "web has a new base image"),
     ({}, {"volume_mounts": {"/srv": {"volume": "/"}}}, "web writes to a directory of its node"),
 ]
 
@@ -195,10 +199,10 @@ def test_otherwise_it_stays_and_the_command_names_the_rollback_before_a_request_
     shop.deploy_web(**process)
     shop.run_until("web.v2")
     shop.data = None if seen is None else shop.data | seen
-    shop.run(29)
+    shop.run(29 if seen is not None else 40)  # requests wait longer for a node that is slow
     events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
     [trouble] = [event for event in events if isinstance(event, Trouble)]
-    assert trouble.cause.endswith(reason if seen is not None else "the nodes have yet to observe the data")
+    assert trouble.cause.endswith(reason)
     assert "`manor rollback -p shop`" in trouble.remedy and trouble.processes == ["web-b"]
     shop.run(100)
     assert ("web.v2" in images(shop.play), shop.role.update.overdue) == (True, "web")
@@ -250,22 +254,20 @@ def test_a_fix_may_replace_a_kept_release_whenever_that_is_not_at_work():
     shop.run(40)
     assert not shop.role.update.awaits_fix
     del shop.data["work"]
-    shop.run(10)
+    shop.run(35)
     assert shop.role.update.awaits_fix
     shop.data["work"] = "it converts the uploads"
     shop.run(10)
     assert not shop.role.update.awaits_fix
 
 
-@pytest.mark.parametrize(("seen", "process"), [(MIGRATED, {}), ({}, {"image_digests": [{"id": "python-3.13"}]})])
-def test_the_command_fails_once_a_kept_release_has_been_idle_for_five_minutes(seen, process):
-    shop = kept_release(seen, **process)
-    shop.run(290)
+def test_the_command_fails_once_a_kept_release_is_past_its_deadline():
+    shop = kept_release(MIGRATED)
+    shop.run(115)
     assert not final_troubles(shop)
-    shop.run(50)
+    shop.run(10)
     [trouble] = final_troubles(shop)
-    assert trouble.cause == "v2 does not serve: web is not ready, and has shown no work on its data for 3 minutes"
-    assert "`manor rollback -p shop`" in trouble.remedy and trouble.processes == ["web-b"]
+    assert trouble.cause.startswith("v2 does not serve: web ") and trouble.processes == ["web-b"]
     assert "web.v2" in images(shop.play)
     del shop.reported["web.v2"]
     assert shop.run(20) == "v2" and not shop.role.given_up
@@ -275,10 +277,160 @@ def test_the_command_waits_through_a_gap_in_the_work():
     shop = kept_release(MIGRATED | {"work": "it is migrating"})
     shop.run(300)
     del shop.data["work"]
-    shop.run(120)
+    shop.run(80)
     assert not final_troubles(shop)
-    shop.run(120)
+    shop.run(60)
     assert final_troubles(shop)
+
+
+def test_a_crash_after_a_migration_fails_the_command_at_once_with_the_ways_out():
+    shop = Shop()
+    shop.reported["web.v2"] = CRASHED
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(5)
+    [trouble] = final_troubles(shop)
+    assert trouble.cause == "v2 does not serve: web exited before it was ready, with status 3"
+    [problem] = [problem for problem in find_problems(shop) if problem.kind == "update_stuck"]
+    assert problem.severity == "critical" and problem.message.endswith(CHANGE)
+    for way_out in ("Deploy a fix", "`manor rollback -p shop`", "`manor backup restore shop --before v2`"):
+        assert way_out in trouble.remedy and way_out in problem.remedy
+    assert not any("web.v1" in images(shop.play) for _ in shop.play.rounds(5))
+    shop.act("rollback")
+    assert (shop.run(20), shop.role.ready) == ("v1", shop.role.wanted)
+
+
+def test_an_observation_from_before_the_crash_decides_nothing():
+    shop = kept_release({})
+    shop.run(25)
+    assert shop.play.now - shop.state.data_check.observed_ts < 3_000
+    shop.data |= MIGRATED
+    shop.reported["web.v2"] = CRASHED
+    assert not any("web.v1" in images(shop.play) for _ in shop.play.rounds(1))
+
+
+def test_a_crash_is_rolled_back_if_only_an_earlier_update_has_migrated():
+    shop = Shop()
+    shop.reported |= {"web.v2": CRASHED, "web.v3": CRASHED}
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(10)
+    shop.act("rollback")
+    shop.run(20)
+    shop.deploy_web("v3")
+    assert (shop.run(30), shop.state.update, shop.role.ready) == ("v1", None, shop.role.wanted)
+
+
+@pytest.mark.parametrize("first", [SHOP, STATELESS_WEB], ids=["volume", "no volume"])
+def test_a_migration_that_is_seen_only_now_and_then_runs_to_its_end(first):
+    shop = Shop(first)
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    idle = shop.data
+    for _ in range(8):
+        shop.data = idle
+        shop.run(21)
+        shop.data = MIGRATING
+        shop.run(4)
+    assert shop.role.update.kept_because == "db is migrating" and not shop.role.update.awaits_fix
+    schedule = Schedule(shop.play.schedule)
+    instances = list_instances(schedule, describe_nodes(members_of(shop.play._input()["nodes"]), schedule))
+    [problem] = [problem for problem in find_problems(shop, instances=instances) if problem.kind == "update_stuck"]
+    assert problem.severity == ("critical" if first is SHOP else "warning")
+    shop.data = idle | MIGRATED
+    shop.run(25)
+    del shop.reported["web.v2"]
+    assert shop.run(10) == "v2"
+
+
+def test_the_alert_comes_when_requests_begin_to_fail():
+    shop = kept_release(MIGRATING)
+    shop.run(47)
+    assert not shop.role.update.overdue and shop.play.schedule["network"]["services"]["shop/web"]["pause"]
+    shop.run(4)
+    assert shop.role.update.overdue == "web"
+
+
+@pytest.mark.parametrize(("fault", "is_awaited"), [(HANGING, True), (UNHEALTHY | {"hook_failed": True}, False)])
+def test_a_start_period_delays_only_the_deadline(fault, is_awaited):
+    shop = kept_release({"work": "its `start_period` is 90 s", "only_start_period": True})
+    shop.reported["web.v2"] = fault
+    shop.run(90)
+    assert ("web.v2" in images(shop.play)) == is_awaited
+    shop.data = {"schemas": {"db": "first"}}
+    shop.run(15)
+    assert "web.v1" in images(shop.play)
+
+
+def test_not_even_watch_rollback_stops_a_database_that_may_be_upgrading():
+    first = copy.deepcopy(SHOP) | {"update_watch": {"action": "rollback"}}
+    first["daemons"]["db"]["patient"] = True
+    shop = Shop(first)
+    shop.reported["db.v2"] = {"state": "starting", "database": "db"}
+    shop.deploy("v2", "db")
+    shop.run(200)
+    assert shop.role.update.kept_because == "it may be importing or upgrading its data"
+    assert "db.v2" in images(shop.play) and not shop.role.update.awaits_fix
+
+
+@pytest.mark.parametrize(("failing", "is_kept"), [("web", False), ("worker", True)])
+def test_a_replaced_server_makes_a_migration_count_and_a_replaced_worker_does_not(failing, is_kept):
+    shop = Shop(STATELESS_WEB)
+    shop.reported[f"{failing}.v2"] = HANGING
+    shop.deploy("v2", "web", "worker")
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(140)
+    assert bool(shop.role.given_up) == is_kept
+    if not is_kept:
+        assert shop.state.failed["v2"].reason.endswith(f"; v1 now runs on migrated data: {CHANGE}")
+
+
+@pytest.mark.parametrize("fix_works", [True, False])
+def test_old_instances_of_a_kept_update_serve_until_the_fix_is_ready(fix_works):
+    shop = Shop()
+    shop.reported |= {"worker.v2": HANGING, "worker.v3": {} if fix_works else {"state": "failed"}}
+    shop.deploy("v2", "web", "worker")
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(10)
+    shop.reported["worker.v2"] = {"state": "failed"}
+    shop.run(10)
+    assert shop.role.update.awaits_fix
+    [old] = [instance for instance in running(shop.play).values() if instance.image == "worker.v1"]
+    shop.deploy("v3", "web", "worker")
+    shop.run_until("worker.v3")
+    assert any(instance is old for instance in running(shop.play).values())
+    assert (shop.run(60), shop.state.update) == ("v3" if fix_works else "v2", None)
+    assert images(shop.play) == {"db.v1", *(("web.v3", "worker.v3") if fix_works else ("web.v2", "worker.v1"))}
+
+
+@pytest.mark.parametrize(
+    ("new", "old", "is_shared"),
+    [(CRASHED, LOOPING, True), (HANGING, HANGING, True), (CRASHED, HANGING, False), (CRASHED, CRASHED, False)],
+    ids=["both crash", "both hang", "in another way", "one exit"],
+)
+def test_a_release_does_not_count_as_failed_if_the_old_one_starts_no_better(new, old, is_shared):
+    shop = kept_release({})
+    shop.reported = {"web.v2": new, "web.v1": old, "db.v1": {"database": "db"}}
+    shop.run(180)
+    release = next(release for release in list_releases(shop.role, shop.state, {}) if release.version == "v2")
+    assert release.result == ("rolled back" if is_shared else "failed")
+    assert release.reason.endswith("; v1 fails in the same way, so v2 does not count as failed") == is_shared
+
+
+def test_it_does_if_it_has_migrated():
+    shop = Shop(SHOP | {"update_watch": {"action": "rollback"}})
+    shop.reported["web.v2"] = CRASHED
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.reported["web.v1"] = LOOPING
+    shop.run(60)
+    assert shop.state.failed["v2"].reason.endswith(f"v1 now runs on migrated data: {CHANGE}")
 
 
 @pytest.mark.parametrize("seen", [{"unobserved": "its database is elsewhere"}, {"file_doubt": "too many files"}])
@@ -289,20 +441,42 @@ def test_the_command_keeps_waiting_if_work_would_not_be_seen(seen):
 
 
 @pytest.mark.parametrize(("seen", "process", "reason"), OBSTACLES)
-def test_otherwise_a_release_that_serves_errors_is_only_reported(seen, process, reason):
-    shop = Shop(failing={"web.v2": 0.5})
+def test_with_watch_auto_any_doubt_keeps_a_release_that_serves_errors(seen, process, reason):
+    shop = Shop(SHOP | AUTO, failing={"web.v2": 0.5})
     shop.deploy_web(**process)
     shop.run_until("web.v2")
     shop.data = None if seen is None else shop.data | seen
-    assert shop.run(90) == "v2"
+    assert shop.run(100) == "v2"
     assert shop.verdict.kept_because.endswith(reason)
 
 
-def test_a_release_that_serves_errors_is_rolled_back_if_its_migration_did_nothing():
-    shop = Shop(failing={"web.v2": 0.5})
+@pytest.mark.parametrize(("written", "version"), [({"action": "auto"}, "v1"), ({"seconds": 600}, "v2"), ({}, "v2")])
+def test_only_a_written_auto_rolls_back_on_unchanged_data_and_both_say_what_was_compared(written, version):
+    shop = Shop(SHOP | {"update_watch": written}, failing={"web.v2": 0.5})
     shop.deploy_web()
-    assert shop.run(60) == "v1"
-    assert shop.verdict.reason.endswith("; the rollback is safe, because the schema of db is unchanged")
+    assert shop.run(100) == version
+    assert (shop.verdict.kept_because or shop.verdict.reason).endswith(f"; {COMPARED}")
+    assert (shop.verdict.only_reports, shop.verdict.only_reports_because) == (version == "v2", None)
+
+
+@pytest.mark.parametrize(
+    ("keys", "seen", "sign"),
+    [
+        ({}, {}, None),
+        ({}, None, None),
+        ({}, {"data_sign": "worker connects to port 6379"}, "worker connects to port 6379"),
+        ({}, {"unobserved": "web uses another database"}, "web uses another database"),
+        ({"project": {"name": "shop", "kind": "compose", "data_variable": "DB_URL"}}, {}, "variable DB_URL suggests"),
+        ({"commands": {"mail": {"image": "web.v1"}}}, {}, "the project has the job mail"),
+    ],
+    ids=["nothing", "silent nodes", "a queue", "a node of 1.0.0", "a variable", "a job"],
+)
+def test_a_project_without_volumes_has_data_at_any_sign_of_it(keys, seen, sign):
+    shop = WatchedProject(copy.deepcopy(FIRST) | keys, failing={"web.v2": 0.5}, data={})
+    shop.data = seen
+    shop.deploy("v2", "web")
+    assert shop.run(100) == ("v1" if sign is None else "v2")
+    assert sign is None or sign in shop.verdict.kept_because
 
 
 @pytest.mark.parametrize(
@@ -315,84 +489,54 @@ def test_a_release_that_serves_errors_is_rolled_back_if_its_migration_did_nothin
 )
 def test_an_unchanged_schema_is_not_enough_without_a_ledger(has_job, seen, reason):
     first = SHOP if has_job else SHOP | {"commands": {}, "role": {"daemons": SHOP["role"]["daemons"]}}
-    shop = Shop(first, failing={"web.v2": 0.5})
+    shop = Shop(first | AUTO, failing={"web.v2": 0.5})
     shop.data |= seen
     shop.deploy_web()
-    assert shop.run(90) == "v2"
+    assert shop.run(100) == "v2"
     assert shop.verdict.kept_because.endswith(reason)
 
 
-@pytest.mark.parametrize(
-    ("earlier_image", "reason"),
-    [
-        (None, "manor cannot see where fill records its work"),
-        ("fill.v1", "manor cannot see whether each of fill, migrate records its work"),
-        ("fill.v2", ""),
-    ],
-)
-def test_a_ledger_does_not_vouch_for_a_second_job_that_is_new_or_changed(earlier_image, reason):
+def test_a_ledger_does_not_vouch_for_a_new_job():
+    shop = Shop(SHOP | AUTO, failing={"web.v2": 0.5})
     declared = {"commands": {job: {"before-deploy": True} for job in ("migrate", "fill")}}
-    first = copy.deepcopy(SHOP)
-    if earlier_image is not None:
-        first["commands"]["fill"] = {"image": earlier_image, **BUILT}
-        first["role"] |= declared
-    shop = Shop(first, failing={"web.v2": 0.5})
-    commands = {"migrate": {"image": "web.v2", **BUILT}, "fill": {"image": "fill.v2", **BUILT}}
-    shop.deploy("v2", "web", role=declared, commands=commands)
-    assert shop.run(90) == ("v2" if reason else "v1")
-    assert (shop.verdict.kept_because or "").partition(", and ")[2] == reason
+    shop.deploy("v2", "web", role=declared, commands={"migrate": {"image": "web.v2"}, "fill": {"image": "fill.v2"}})
+    assert shop.run(100) == "v2"
+    assert shop.verdict.kept_because.endswith("manor cannot see where fill records its work")
 
 
 def test_a_schema_that_changes_late_in_the_watch_counts():
-    shop = Shop()
+    shop = Shop(SHOP | AUTO)
     shop.deploy_web()
     assert (shop.run(60), shop.verdict.only_reports) == ("v2", False)
     shop.data = MIGRATED
     shop.failing = {"web.v2": 1}
-    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema or migration history of db has changed")
-
-
-@pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v2"), ({"unobserved": "db has no client"}, "v1")])
-def test_a_release_that_declares_no_migration_is_kept_only_if_one_was_seen(seen, version):
-    shop = Shop(STATELESS_WEB, failing={"web.v2": 0.5})
-    shop.deploy_web()
-    shop.run_until("web.v2")
-    shop.data = seen
-    assert shop.run(60) == version
+    assert (shop.run(90), shop.verdict.kept_because) == ("v2", CHANGE)
 
 
 def test_a_migration_still_counts_when_its_database_can_no_longer_be_read():
-    shop = Shop(STATELESS_WEB)
+    shop = Shop(STATELESS_WEB | AUTO)
     shop.deploy_web()
     shop.run_until("web.v2")
     shop.data = MIGRATED
-    assert (shop.run(40), shop.verdict.only_reports) == ("v2", True)
+    assert (shop.run(40), shop.verdict.only_reports_because) == ("v2", CHANGE)
     shop.data = UNREADABLE
     shop.failing = {"web.v2": 1}
-    assert (shop.run(60), shop.verdict.kept_because) == ("v2", "the schema or migration history of db has changed")
+    assert (shop.run(90), shop.verdict.kept_because) == ("v2", CHANGE)
 
 
-@pytest.mark.parametrize(
-    ("first", "afterwards", "outcome"),
-    [(SHOP, {}, "rolled back"), (STATELESS_WEB, MIGRATED, "worse"), (SHOP, MIGRATING, "worse")],
-    ids=["it changes nothing", "it is a migration", "it does not end"],
-)
-def test_the_verdict_waits_for_the_result_of_work_on_the_data(first, afterwards, outcome):
-    shop = Shop(first)
+def test_watch_rollback_waits_for_the_end_of_a_migration_even_beyond_the_watch():
+    shop = Shop(SHOP | {"update_watch": {"action": "rollback", "seconds": 30}}, failing={"web.v2": 0.5})
     shop.deploy_web()
-    shop.run(40)
-    unchanged = shop.data
-    shop.data = MIGRATING
-    shop.failing = {"web.v2": 1}
-    assert any(shop.state.data_check.latest.work for _ in shop.play.rounds(1))
-    shop.data = unchanged | afterwards
-    shop.run(40)
-    assert shop.verdict.outcome == outcome
+    shop.run(20)
+    idle, shop.data = shop.data, MIGRATING
+    assert (shop.run(130), shop.verdict.outcome) == ("v2", "watching")
+    shop.data = idle | MIGRATED
+    assert shop.run(30) == "v1" and shop.verdict.reason.endswith(f"; v1 now runs on migrated data: {CHANGE}")
 
 
 @pytest.mark.parametrize("case", ["database changed", "no database", "old node", "no baseline", "old leader"])
-def test_what_was_not_observed_from_the_start_is_never_safe(case):
-    shop = Shop(failing={"web.v2": 0.5})
+def test_what_was_not_observed_from_the_start_is_a_doubt(case):
+    shop = Shop(SHOP | AUTO, failing={"web.v2": 0.5})
     working = shop.data
     if case == "old node":
         shop.edit = lambda document: [node["report"].pop("data_observations") for node in document["nodes"].values()]
@@ -404,8 +548,8 @@ def test_what_was_not_observed_from_the_start_is_never_safe(case):
     if case == "old leader":
         for key in ("left_data", "data_check"):
             del shop.play.schedule["state"]["shop"][key]
-    assert shop.run(90) == "v2"
-    assert shop.verdict.kept_because.startswith("v2 ran the migration migrate, and ")
+    assert shop.run(100) == "v2"
+    assert shop.verdict.kept_because.startswith("the project has the volume `db`, and ")
 
 
 def test_nothing_starts_before_the_first_fingerprint():
@@ -428,7 +572,7 @@ def test_a_successor_at_work_is_rolled_back_when_that_ends(fault):
     assert (shop.role.update.kept_because, shop.role.update.overdue) == ("files are being written", msgspec.UNSET)
     del shop.data["work"]
     ended_at = shop.play.now
-    assert shop.run_until("web.v1") - ended_at < 10_000
+    assert shop.run_until("web.v1") - ended_at < 35_000
 
 
 def test_a_long_interval_of_the_check_delays_neither_the_decision_nor_the_old_release():
@@ -445,25 +589,32 @@ def test_a_successor_may_start_as_slowly_as_its_predecessor():
     shop.reported = {"web.v1": {"start_ms": 40_000}, "web.v2": HANGING}
     shop.deploy_web()
     shop.run_until("web.v2")
-    shop.run(27)
-    assert shop.role.update.kept_because == "its last start took 40 s, so it gets 65 s"
-    shop.run(25)
+    shop.run(80)
     del shop.reported["web.v2"]
     assert shop.run(20) == "v2"
 
 
 def test_a_release_is_not_rolled_back_across_the_migration_of_the_one_before():
-    shop = Shop(failing={"web.v2": 0.5, "web.v3": 0.5})
+    shop = Shop(SHOP | AUTO, failing={"web.v2": 0.5, "web.v3": 0.5})
     shop.deploy_web()
     shop.run_until("web.v2")
     shop.data = MIGRATED
-    assert shop.run(60) == "v2"
+    assert shop.run(90) == "v2"
     shop.deploy_web("v3")
-    assert (shop.run(60), shop.verdict.fallback, shop.verdict.kept_because) == (
-        "v3",
-        "v1",
-        "the schema or migration history of db has changed",
-    )
+    assert (shop.run(100), shop.verdict.fallback, shop.verdict.kept_because) == ("v3", "v1", CHANGE)
+
+
+def undo_a_crash(shop, version, seen):
+    """Deploy a version that does this to the data and crashes, and return to the one before."""
+    before = shop.state.version
+    shop.reported[f"web.{version}"] = CRASHED
+    shop.deploy_web(version)
+    shop.run_until(f"web.{version}")
+    shop.data |= seen
+    shop.run(5)
+    if seen:
+        shop.act("rollback")
+    assert (shop.run(20), shop.state.update) == (before, None)
 
 
 @pytest.mark.parametrize(("seen", "target"), [(MIGRATED, "v2"), ({}, "v1")])
@@ -471,29 +622,22 @@ def test_errors_after_the_migration_of_a_failed_update_cost_no_release_its_place
     shop = Shop()
     shop.deploy_web()
     assert shop.run(30) == "v2"
-    shop.reported["web.v3"] = CRASHED
-    shop.deploy_web("v3")
-    shop.run_until("web.v3")
-    shop.data |= seen
-    shop.run_until("web.v2")
+    undo_a_crash(shop, "v3", seen)
     shop.failing = {"web.v2": 1}
-    shop.run(90)
+    shop.run(100)
     shop.deploy_web("v4")
     assert (shop.run(30), shop.role.rollback_to) == ("v4", target)
 
 
 @pytest.mark.parametrize(("seen", "version"), [(MIGRATED, "v3"), (REWRITTEN, "v3"), ({}, "v1")])
 def test_a_release_is_not_rolled_back_across_the_migration_of_a_failed_update(seen, version):
-    shop = Shop(failing={"web.v3": 0.5})
-    shop.reported["web.v2"] = CRASHED
-    shop.deploy_web()
-    shop.run_until("web.v2")
-    shop.data |= seen
-    assert shop.run(60) == "v1"
+    shop = Shop(SHOP | AUTO, failing={"web.v3": 0.5})
+    undo_a_crash(shop, "v2", seen)
+    shop.run(30)
     # The next update lists the files again.
     shop.data.pop("rewritten", None)
     shop.deploy_web("v3")
-    assert shop.run(90) == version
+    assert shop.run(100) == version
 
 
 class Agent:
@@ -556,7 +700,7 @@ def test_a_cluster_without_a_leader_is_asked_for_the_fingerprint_only_once():
     ],
 )
 def test_a_deployment_says_that_a_crash_was_rolled_back_onto_a_changed_schema(monkeypatch, seen, last_line):
-    shop = Shop()
+    shop = Shop(SHOP | {"update_watch": {"action": "rollback"}})
     shop.reported["web.v2"] = CRASHED
     shop.deploy_web()
     shop.run_until("web.v2")

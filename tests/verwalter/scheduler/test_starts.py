@@ -372,14 +372,15 @@ DATABASE = {"image": "db1", "base_image": "16", "named_volumes": ["data"], "pati
 @pytest.mark.parametrize(
     ("before", "change", "is_awaited"),
     [
-        ({}, {}, False),
+        ({}, {"patient": False}, False),
+        ({}, {}, True),
         ({}, {"base_image": "17"}, True),
         ({"named_volumes": []}, {}, True),
         ({"base_image": ""}, {}, True),
         ({"base_image": ""}, {"base_image": ""}, True),
     ],
 )
-def test_only_a_new_image_or_volume_outlasts_the_deadline_and_is_then_overdue(play, states, before, change, is_awaited):
+def test_a_start_on_an_unobserved_volume_outlasts_the_deadline_and_is_overdue(play, states, before, change, is_awaited):
     update(play, "v2", db=DATABASE | before)
     settle(play)
     states["db2"] = "starting"
@@ -400,7 +401,7 @@ def test_a_check_that_cannot_be_executed_rolls_back_at_once(play, missing_checks
     missing_checks.add("db2")
     update(play, "v3", db=DATABASE | {"image": "db2"} | change)
     reason = role(after(play, 0.5))["failed_versions"]["v3"]["reason"]
-    assert reason == "the health check of db cannot be executed on n1: status 127"
+    assert reason == "db has a health check that cannot be executed on n1: status 127"
     assert role(settle(play))["version"] == "v2" and "db1" in images(play)
 
 
@@ -411,7 +412,7 @@ def test_the_wrong_check_of_another_service_interrupts_no_upgrade(play, states, 
     missing_checks.add("web2")
     assert role(after(play, 3))["update"]["direction"] == "forward"
     del states["db1"]
-    assert "health check of web" in role(after(play, 0.5))["failed_versions"]["v2"]["reason"]
+    assert "web has a health check" in role(after(play, 0.5))["failed_versions"]["v2"]["reason"]
 
 
 def test_a_restart_is_not_undone_during_a_slow_start(play, states):

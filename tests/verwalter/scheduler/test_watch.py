@@ -13,6 +13,7 @@ from manor.model.health.traffic_checks import check_traffic
 from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
+from manor.model.views.events import events_in
 from manor.model.views.listings import describe_roles
 from manor.verwalter.ingress.publisher import version_label
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
@@ -20,7 +21,7 @@ from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 HALF = {"web.v2": 0.5}
 MIGRATION = {"commands": {"migrate": {"image": "web.v2"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
 CANARY = {"update": {"steps": [{"share": "50%", "hold": "10m"}]}}
-UNOBSERVED = "and the data was not observed before the update"
+UNKNOWN = "and manor cannot tell whether v1 can read what was written since; no fingerprint was taken before the update"
 SHORT = {"seconds": 60}
 
 
@@ -28,11 +29,17 @@ def problems(shop):
     return [problem.kind for problem in find_problems(shop)]
 
 
-def find_problems(shop):
+def find_problems(shop, **fields):
     schedule = shop.play.schedule
     roles = describe_roles(Schedule(schedule), {}, ())
     snapshot = HealthSnapshot(
-        now=shop.play.now, status=Status(), nodes={}, from_leader=True, schedule=Schedule(schedule), roles=roles
+        now=shop.play.now,
+        status=Status(),
+        nodes={},
+        from_leader=True,
+        schedule=Schedule(schedule),
+        roles=roles,
+        **fields,
     )
     return [*check_roles(snapshot), *check_traffic(snapshot)]
 
@@ -87,6 +94,8 @@ def test_a_good_release_passes_after_five_minutes_and_few_schedules():
 def test_half_of_the_requests_fail(role):
     shop = WatchedProject(failing=HALF)
     shop.deploy("v2", "web", role=role)
+    shop.run(60)
+    assert shop.verdict.outcome == "watching"
     assert (shop.run(26), shop.state.update, shop.verdict.outcome) == ("v1", None, "rolled back")
     assert shop.state.failed["v2"].reason.startswith("web failed ") and problems(shop) == ["update_rolled_back"]
     shop.failing = {"web": 1.0}
@@ -95,13 +104,15 @@ def test_half_of_the_requests_fail(role):
     assert (shop.run(20), problems(shop)) == ("v3", [])
 
 
-@pytest.mark.parametrize(("counters", "text"), [([], "3 crashes ("), (["oom_kills"], "3 crashes, 3 out of memory")])
+@pytest.mark.parametrize(
+    ("counters", "text"), [([], "worker had 10 crashes ("), (["oom_kills"], "10 crashes, 10 out of memory")]
+)
 def test_a_worker_crashes_ten_seconds_after_each_start(counters, text):
     shop = WatchedProject(crashing={"worker.v2": 10})
     shop.counters += counters
     shop.deploy("v2", "worker")
-    assert (shop.run(20), shop.run(30)) == ("v2", "v1")
-    assert f"worker had {text}" in shop.verdict.reason
+    assert (shop.run(80), shop.run(40)) == ("v2", "v1")
+    assert text in shop.verdict.reason
 
 
 @pytest.mark.parametrize(("crashing", "version"), [({"worker.v2": 20}, "v1"), ({}, "v2")])
@@ -110,7 +121,7 @@ def test_a_worker_stays_stopped_after_a_crash_or_a_kill(crashing, version):
     shop.deploy("v2", "worker")
     shop.run(20)
     shop.edit = lambda document: report(document, "shop/worker-b", "failed")
-    assert shop.run(18) == version
+    assert shop.run(78) == version
 
 
 @pytest.mark.parametrize(("update", "most"), [({}, 16), ({"batch": 1}, 9)])
@@ -119,7 +130,7 @@ def test_a_bad_release_is_replaced_at_once_unless_batches_are_limited(update, mo
     shop.deploy("v2", "web")
     shop.run(60)
     shop.failing = HALF
-    rounds = list(shop.play.rounds(1))
+    rounds = list(shop.play.rounds(2))
     assert max(round.wanted["shop/web"] for round in rounds) == most
     assert (min(round.ready["shop/web"] for round in rounds), shop.state.version) == (8, "v1")
 
@@ -129,13 +140,13 @@ def test_a_service_in_front_of_the_changed_one_is_judged():
     shop.deploy("v2", "db")
     shop.run(10)
     shop.failing = {"web": 0.5}
-    assert shop.run(30) == "v1"
+    assert shop.run(90) == "v1"
 
 
 @pytest.mark.parametrize(
     ("keys", "kept_because"),
     [
-        (MIGRATION, f"v2 ran the migration migrate, {UNOBSERVED}"),
+        (MIGRATION, f"the project has the job migrate, {UNKNOWN}"),
         ({"update_watch": {"action": "alert"}}, "its watch is set to `alert`"),
         ({"role": {"update": {"on-failure": "pause"}}}, "its updates are set to pause on failure"),
         (MIGRATION | {"update_watch": {"action": "rollback"}}, None),
@@ -144,7 +155,7 @@ def test_a_service_in_front_of_the_changed_one_is_judged():
 def test_a_risky_rollback_is_left_to_the_operator(keys, kept_because):
     shop = WatchedProject(failing=HALF)
     shop.deploy("v2", "web", **keys)
-    assert (shop.run(40), shop.verdict.kept_because) == ("v2" if kept_because else "v1", kept_because)
+    assert (shop.run(90), shop.verdict.kept_because) == ("v2" if kept_because else "v1", kept_because)
     assert problems(shop) == ["release_worse" if kept_because else "update_rolled_back"]
 
 
@@ -153,7 +164,7 @@ def test_a_service_with_a_volume_is_kept_and_judged_again_after_a_restart():
     first["daemons"]["web"]["named_volumes"] = ["data"]
     shop = WatchedProject(first, failing=HALF)
     shop.deploy("v2", "web", update_watch=SHORT)
-    assert (shop.run(40), shop.verdict.kept_because) == ("v2", f"v2 changed web, which has a volume, {UNOBSERVED}")
+    assert (shop.run(90), shop.verdict.kept_because) == ("v2", f"the project has the volume `data`, {UNKNOWN}")
     shop.failing = {}
     shop.act("restart")
     assert (shop.run(90), shop.verdict.outcome, problems(shop)) == ("v2", "passed", [])
@@ -162,7 +173,7 @@ def test_a_service_with_a_volume_is_kept_and_judged_again_after_a_restart():
 def test_a_bad_canary_that_is_kept_does_not_spread():
     shop = WatchedProject(failing=HALF)
     shop.deploy("v2", "web", role=CANARY, update_watch={"action": "alert"})
-    assert shop.run(30) == "v1" and shop.state.update.paused_ts and "release_worse" in problems(shop)
+    assert shop.run(90) == "v1" and shop.state.update.paused_ts and "release_worse" in problems(shop)
 
 
 @pytest.mark.parametrize(
@@ -177,14 +188,14 @@ def test_compose_projects_opt_out_and_native_roles_opt_in(keys, version):
     shop = WatchedProject(failing=HALF)
     assert shop.state.watch is None, "a first version"
     shop.deploy("v2", "web", **keys)
-    assert shop.run(40) == version
+    assert shop.run(90) == version
 
 
 def test_a_role_s_own_health_query_lasts_as_long_as_the_watch():
-    shop = WatchedProject(crashing={"worker.v2": 30})
+    shop = WatchedProject(crashing={"worker.v2": 50})
     health = {"metric": 'sum(lithos_crashes_total{process=~"$new"})', "max": 0}
     shop.deploy("v2", "worker", role={"update": {"health": health}})
-    assert (shop.run(20), shop.run(30), shop.verdict.reason) == ("v2", "v1", "1 failures, at most 0 are allowed")
+    assert (shop.run(100), shop.run(30), shop.verdict.reason) == ("v2", "v1", "2 failures, at most 0 are allowed")
 
 
 def test_what_the_old_release_did_too_is_not_held_against_the_new():
@@ -231,7 +242,9 @@ def lose_one_node_s_metrics(document):
             90,
             "inconclusive",
         ),
-        (lambda shop: None, 25, "rolled back"),
+        (lambda shop: None, 20, "passed"),
+        (lambda shop: None, 50, "inconclusive"),
+        (lambda shop: None, 75, "rolled back"),
     ],
 )
 def test_errors_with_another_cause(cause, lasts_s, outcome):
@@ -242,7 +255,7 @@ def test_errors_with_another_cause(cause, lasts_s, outcome):
     cause(shop)
     shop.run(lasts_s)
     shop.failing = {}
-    shop.run(95 - lasts_s)
+    shop.run(110 - lasts_s)
     assert shop.verdict.outcome == outcome
 
 
@@ -262,7 +275,7 @@ def test_a_new_leader_continues_the_watch_and_an_old_one_drops_it():
         shop.edit = edit
         shop.run(4)
         shop.edit = lambda document: None
-        assert shop.run(20) == version
+        assert shop.run(80) == version
 
 
 @pytest.mark.parametrize(
@@ -280,7 +293,7 @@ def test_a_deployment_during_a_watch(crashing, after_s, changed, version):
     shop.run(after_s)
     shop.deploy("v3", changed)
     assert shop.state.previous_watch.verdict.outcome == "superseded"
-    assert shop.run(70) == version
+    assert shop.run(130) == version
 
 
 def test_a_watch_resumes_if_the_next_update_is_undone():
@@ -289,7 +302,7 @@ def test_a_watch_resumes_if_the_next_update_is_undone():
     shop.run(8)
     shop.deploy("v3", "web")
     shop.act("revert")
-    assert shop.run(70) == "v1"
+    assert shop.run(130) == "v1"
 
 
 def test_a_resumed_watch_does_not_roll_back_across_a_later_migration():
@@ -299,14 +312,14 @@ def test_a_resumed_watch_does_not_roll_back_across_a_later_migration():
     shop.deploy("v3", "web", **MIGRATION)
     shop.run(3)
     shop.act("revert")
-    assert (shop.run(70), shop.verdict.kept_because) == ("v2", f"v3 ran the migration migrate, {UNOBSERVED}")
+    assert (shop.run(130), shop.verdict.kept_because) == ("v2", f"the project has the job migrate, {UNKNOWN}")
 
 
 def test_a_dependent_that_the_release_takes_down_is_no_excuse():
     shop = WatchedProject(crashing={"db.v2": 10})
     shop.deploy("v2", "db")
     shop.edit = lambda document: report(document, "shop/web", "unhealthy")
-    assert shop.run(50) == "v1"
+    assert shop.run(110) == "v1"
 
 
 def test_a_release_does_not_pass_on_its_last_seconds():
@@ -321,7 +334,7 @@ def test_a_release_does_not_pass_on_its_last_seconds():
 def test_no_rollback_leads_to_a_worse_release():
     shop = WatchedProject(failing=HALF)
     shop.deploy("v2", "web", **MIGRATION)
-    shop.run(40)
+    shop.run(90)
     shop.deploy("v3", "web")
     assert (shop.run(30), shop.verdict.compared_with, problems(shop)) == ("v3", "v1", [])
     assert shop.play.schedule["roles"]["shop"]["rollback_to"] == "v1"
@@ -332,7 +345,7 @@ def test_a_release_whose_predecessor_no_longer_starts_is_reported():
     shop.deploy("v2", "worker")
     shop.run(20)
     shop.edit = lambda document: report(document, "shop/worker-a", "failed")
-    assert (shop.run(60), shop.state.update) == ("v2", None)
+    assert (shop.run(120), shop.state.update) == ("v2", None)
     assert shop.verdict.kept_because == "the rollback to v1 did not succeed"
     [worse] = [problem for problem in find_problems(shop) if problem.kind == "release_worse"]
     assert worse.command.startswith("manor logs")
@@ -349,7 +362,7 @@ def test_missing_metrics_prolong_the_watch(loss, returns):
     assert (shop.run(200), shop.verdict.outcome) == ("v2", "watching")
     if returns:
         shop.edit = usual
-        assert shop.run(40) == "v1"
+        assert shop.run(100) == "v1"
     else:
         assert (shop.run(500), shop.verdict.outcome, shop.verdict.unmeasured) == ("v2", "inconclusive", True)
 
@@ -362,7 +375,7 @@ def test_a_canary_does_not_spread_without_metrics(failing, version):
     shop.deploy("v2", "web", role={"update": {"steps": [{"share": "50%", "hold": "30s"}]}})
     assert (shop.run(120), shop.state.update.step) == ("v1", 0)
     shop.edit = usual
-    assert (shop.run(40), shop.state.update) == (version, None)
+    assert (shop.run(100), shop.state.update) == (version, None)
 
 
 def test_a_retry_right_after_a_rollback_is_rolled_back_too():
@@ -372,7 +385,7 @@ def test_a_retry_right_after_a_rollback_is_rolled_back_too():
         shop.run(1)
     (first,) = shop.verdict.evidence
     shop.deploy("v3", "web")
-    assert shop.run(40) == "v1"
+    assert shop.run(100) == "v1"
     assert shop.verdict.evidence[0].old == first.old
 
 
@@ -404,7 +417,7 @@ def deploy_between(before, after):
 @pytest.mark.parametrize("after", [REPEATS, REPEATS + REFUSALS], ids=["alone", "beside a scanner"])
 def test_repeats_are_errors_once_a_service_has_stopped_serving(after):
     shop = deploy_between(VISITS, [after])
-    assert (shop.run(60), shop.verdict.outcome) == ("v1", "rolled back")
+    assert (shop.run(120), shop.verdict.outcome) == ("v1", "rolled back")
     assert shop.verdict.evidence[0].new.errors >= 30
 
 
@@ -414,7 +427,7 @@ def test_so_they_are_after_an_outage_during_the_watch():
     shop.edit = lambda document: report(document, "shop/db", "starting")
     assert (shop.run(5), shop.verdict.reason) == ("v2", "db is down")
     shop.edit = lambda document: None
-    assert (shop.run(70), shop.verdict.outcome) == ("v1", "rolled back")
+    assert (shop.run(130), shop.verdict.outcome) == ("v1", "rolled back")
 
 
 @pytest.mark.parametrize(
@@ -496,18 +509,19 @@ def unanswered_probes(outcome, count):
 @pytest.mark.parametrize(
     ("outcome", "count", "keys", "version", "verdict"),
     [
-        ("hung", 4, {}, "v1", "rolled back"),
+        ("hung", 20, {}, "v1", "rolled back"),
+        ("hung", 4, {}, "v2", "passed"),
         ("hung", 20, MIGRATION, "v2", "worse"),
         ("hung", 1, {}, "v2", "passed"),
         ("stalled", 20, {}, "v2", "inconclusive"),
     ],
-    ids=["safe", "unsafe", "a slow first request", "not since the release"],
+    ids=["without data", "for under a minute", "with data", "a slow first request", "not since the release"],
 )
 def test_a_release_that_hangs(outcome, count, keys, version, verdict):
     shop = WatchedProject()
     shop.deploy("v2", "web", update_watch=SHORT, **keys)
     shop.web_outcomes = unanswered_probes(outcome, count)
-    assert (shop.run(120), shop.verdict.outcome) == (version, verdict)
+    assert (shop.run(140), shop.verdict.outcome) == (version, verdict)
 
 
 def test_a_hang_that_an_unchanged_service_shares_is_not_the_releases():
@@ -535,7 +549,44 @@ def test_errors_of_an_unchanged_service_belong_to_the_change_behind_it():
     assert [label("web-a"), label(), label("db-a")] == ["v1,v2", "v1,v2", "v1"]
     assert shop.run(30) == label("web-a") == "v2"
     shop.failing["web"] = 0.5
-    assert shop.run(60) == "v1"
+    assert shop.run(80) == "v1"
     failure = shop.state.failed["v2"]
     assert failure.reason.startswith("web failed ") and failure.reason.endswith(" after a change to db")
     assert failure.entries == ["db-b", "web-a"]
+
+
+def test_two_bursts_a_minute_apart_are_not_a_minute_of_errors():
+    shop = WatchedProject()
+    shop.deploy("v2", "web")
+    for failing, seconds in (({}, 10), (HALF, 15), ({}, 40), (HALF, 20), ({}, 40)):
+        shop.failing = failing
+        shop.run(seconds)
+    assert (shop.state.version, shop.verdict.outcome) == ("v2", "watching")
+
+
+def test_crashes_that_stop_within_a_minute_roll_nothing_back():
+    shop = WatchedProject(crashing={"worker.v2": 6})
+    shop.deploy("v2", "worker", update_watch=SHORT)
+    shop.run(45)
+    shop.crashing = {}
+    assert (shop.run(90), shop.verdict.outcome) == ("v2", "inconclusive")
+
+
+@pytest.mark.parametrize(
+    ("changed", "failing", "crashing", "is_shared"),
+    [
+        ("web", {"web": 0.5}, {}, True),
+        ("web", {"web.v2": 0.5, "web.v1": 0.1}, {}, False),
+        ("worker", {}, {"worker": 10}, True),
+        ("worker", {}, {"worker.v2": 10}, False),
+    ],
+)
+def test_a_release_does_not_count_as_failed_if_the_old_one_serves_no_better(changed, failing, crashing, is_shared):
+    shop = WatchedProject()
+    shop.deploy("v2", changed)
+    shop.run(20)
+    shop.failing, shop.crashing = failing, crashing
+    assert (shop.run(190), shop.play.schedule["query_metrics"]) == ("v1", {})
+    [problem] = [problem for problem in find_problems(shop) if problem.kind == "update_rolled_back"]
+    assert problem.message.endswith("; v1 fails in the same way, so v2 does not count as failed") == is_shared
+    assert [event.kind for event in events_in(shop.state) if event.reason] == ["rolled back" if is_shared else "failed"]
