@@ -1,7 +1,7 @@
 """How often the rule for bad releases errs, on simulated services. Seeded.
 
 A service gets 0.2 to 200 requests a second, and bursts of up to ten times as many, which double its share of errors.
-That share is 0.01 to 5 %. About every ten minutes, 20 to 100 % of the requests fail for one to three seconds. It
+That share is 0.01 to 5 %. About every ten minutes, 20 to 100 % of the requests fail for 1 to 20 seconds. It
 crashes between once a week and once an hour. The old release has run for 1 to 30 minutes.
 """
 
@@ -32,7 +32,7 @@ def run(size: Size) -> Iterable[Row]:
 
 
 def is_rolled_back(seed: int, failing: float) -> bool:
-    """Apply the rule at each sample, in the scheduler's order: suspect, then confirm or dismiss."""
+    """Apply the rule at each sample, in the scheduler's order: suspect, then confirm for a minute or dismiss."""
     random = np.random.default_rng(seed)
     start = int(random.integers(60, 1800))
     requests, errors, crashes = _totals(random, start, failing)
@@ -48,6 +48,7 @@ def is_rolled_back(seed: int, failing: float) -> bool:
     just_before = counts(start - JUST_BEFORE_S, start)
     since = start
     suspected = None
+    step = start
     for now in range(start + SAMPLE_S, start + WATCH_S, SAMPLE_S):
         whole = rule.Evidence(service="web", old=old, new=counts(start, now))
         if rule.judge_crashes(whole, old_s=start, new_s=now - start, instances=1):
@@ -55,14 +56,16 @@ def is_rolled_back(seed: int, failing: float) -> bool:
         if not rule.judge_errors(rule.Evidence(service="web", old=old, new=counts(since, now)), just_before):
             suspected = None
         elif suspected is None:
-            suspected = now
+            suspected = step = now
         else:
-            later = counts(suspected + SAMPLE_S, now)  # `increase` starts at the first sample in its range
-            standing = rule.review_errors(old, later, 1000 * (now - suspected))
-            if standing == "confirmed":
+            later = counts(step + SAMPLE_S, now)  # `increase` starts at the first sample in its range
+            standing = rule.review_errors(old, later, 1000 * (now - step))
+            if standing == "confirmed" and 1000 * (now - suspected) >= rule.LASTING_MS:
                 return True
+            if standing == "confirmed":
+                step = now
             if standing == "dismissed":
-                since, suspected = suspected, None
+                since, suspected = step, None
     return False
 
 
@@ -81,7 +84,7 @@ def _totals(random: np.random.Generator, start: int, failing: float) -> list[lis
     for burst in episodes(120, 2, 30):
         load[burst] = random.uniform(2, 10)
     share = between(0.0001, 0.05) * np.where(load > 1, 2, 1)
-    for outage in episodes(600, 1, 3):
+    for outage in episodes(600, 1, 20):
         share[outage] = random.uniform(0.2, 1)
     share[start:] = np.maximum(share[start:], failing)
     requests = random.poisson(between(0.2, 200) * load)

@@ -29,6 +29,7 @@ import msgspec
 from manor.cli import SUBCOMMANDS
 from manor.compose.keys import ROWS, Treatment
 from manor.config.units import ParseIn, format_duration, parse_size
+from manor.model.updates.decision import Action, Data, Setting, Stage, decide
 
 DOCS = Path(__file__).parents[1] / "docs"
 PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n(.*?)^<!-- end -->$", re.MULTILINE | re.DOTALL)
@@ -170,7 +171,37 @@ def _in_larger_unit(size: str, unit: str) -> str:
     return f"{number // 1024}{unit}" if number % 1024 == 0 else size
 
 
+_FATE_ROWS = (
+    ("is working on the data", Stage.OLD_STOPPED, Data.WORKING),
+    ("is still starting on a volume, and manor cannot observe all data", Stage.OLD_STOPPED, Data.UNSEEN_START),
+    ("never became ready; the old instances still run", Stage.BESIDE_OLD, Data.CHANGED),
+    ("never became ready; the old ones were stopped; no change to the data was seen", Stage.OLD_STOPPED, Data.UNKNOWN),
+    ("never became ready; the old ones were stopped; a change was seen", Stage.OLD_STOPPED, Data.CHANGED),
+    ("has served and is clearly worse; the project has no data", Stage.SERVED, Data.NONE),
+    ("has served and is clearly worse; the schema is seen unchanged", Stage.SERVED, Data.UNCHANGED),
+    ("has served and is clearly worse; the schema has changed, or is in doubt", Stage.SERVED, Data.UNKNOWN),
+)
+_FATE_COLUMNS = {
+    "By default": Setting(),
+    "`watch: auto`": Setting("auto"),
+    "`watch: rollback`": Setting("rollback"),
+    "`failure_action: pause`": Setting(pauses=True),
+}
+_FATE_WORDS = {Action.WAIT: "wait", Action.ROLL_BACK: "roll back", Action.KEEP: "keep", Action.PAUSE: "pause"}
+
+
+def bad_releases(_part: Part) -> str:
+    """Return the table of what becomes of a bad release, from the function that decides it."""
+    lines = [f"| The new release | {' | '.join(_FATE_COLUMNS)} |", "|---" * (len(_FATE_COLUMNS) + 1) + "|"]
+    for text, stage, data in _FATE_ROWS:
+        words = _FATE_WORDS | ({Action.ROLL_BACK: "withdraw"} if stage is Stage.BESIDE_OLD else {})
+        cells = (words[decide(stage, data, setting)] for setting in _FATE_COLUMNS.values())
+        lines.append(f"| {text} | {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
 GENERATORS: dict[str, Callable[..., str]] = {
+    "bad-releases": bad_releases,
     "compose-keys": compose_keys,
     "defaults": option_defaults,
     "file": included_file,

@@ -208,6 +208,8 @@ export type DataObservation = {
   file_doubt?: string
   rewritten?: string
   work?: string
+  only_start_period?: boolean
+  data_sign?: string
 }
 
 export type Decision = {
@@ -341,6 +343,7 @@ export type FailedVersion = {
   manual?: boolean
   cannot_start?: boolean
   dead_nodes?: Array<string>
+  shared?: boolean
 }
 
 export type Guarantee = {

@@ -90,7 +90,9 @@ function Lead({ problem, now, role }: { problem: Problem; now: number; role: Rol
       </div>
       <div class="row">
         <LogsLink problem={problem} />
-        {role && isKind(problem, "crash_loop", "update_stuck") && <RollbackButton name={problem.role!} role={role} />}
+        {role && isKind(problem, "crash_loop", "update_stuck", "release_worse") && (
+          <RollbackButton name={problem.role!} role={role} />
+        )}
       </div>
     </>
   )
