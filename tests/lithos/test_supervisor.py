@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from manor.lithos import events as e
-from manor.lithos.formats.container import HttpProbe, Probe, TcpPort
+from manor.lithos.formats.container import Hook, HttpProbe, Probe, TcpPort
 from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
 from manor.lithos.slots import TRANSITIONS, Phase, Step, counts_as_failure
 from manor.lithos.supervisor import HOLD_WITHIN_S, MISSING_AWAITED_S, REMOVALS_MAX, SLOW_START_S, Supervisor
@@ -27,6 +27,7 @@ from tests.lithos.desired_state import entry, instance, wanted
 KILLED = Ending(signal=signal.SIGKILL)
 TERMED = Ending(signal=signal.SIGTERM)
 NOTIFY = Probe(notify="systemd", deadline=10.0)
+HOOK = Hook(exec=("/bin/hook",))
 
 
 class World:
@@ -390,6 +391,74 @@ def test_what_is_broken_keeps_running_and_is_not_started_again() -> None:
     world.end("shop/web.0", KILLED)
     assert launches(world.tick(100.0)) == []
     assert (world.status().state, world.status().error) == ("broken", "web.yaml:1:1: bad")
+
+
+WITHOUT_ITS_CONFIG = {
+    "withdrawn": wanted(),
+    "replaced": wanted(instance(of=entry(image="unprobed"))),
+    "broken": wanted(broken={"shop/web.0": Broken("first", "/c", "why")}),
+    "kept": wanted(kept=None),
+}
+
+
+def ready_times(actions: Iterable[e.Action]) -> set[float | None]:
+    return {one.record.ready_at for one in actions if isinstance(one, e.WriteRecord)}
+
+
+@pytest.mark.parametrize("change", WITHOUT_ITS_CONFIG)
+@pytest.mark.parametrize("master", ["the same", "a new one", "a new one, during the launch"])
+@pytest.mark.parametrize("hooks", [{}, {"pre_stop": (HOOK,)}, {"post_start": (HOOK,)}], ids=lambda one: "".join(one))
+def test_a_container_that_has_not_passed_its_check_is_not_ready_without_its_config(change, master, hooks):
+    aims = WITHOUT_ITS_CONFIG[change]
+    world = running(instance(readiness=Probe(exec=("/bin/check",)), **hooks))
+    record = world.record()
+    if master == "the same":
+        world.actions += world.core.reconfigure(aims, world.now)
+    elif master == "a new one":
+        world = World(aims)
+        world.tell(e.Found(record))
+    else:
+        world = World(aims)
+        world.tell(e.Found(replace(record, state="starting", init_pid=None)))
+        world.tell(e.Launched(record))
+    for hook in [one for one in world.tick() if isinstance(one, e.RunHook)]:
+        world.tell(e.HookDone(record.id, hook.run, None))
+    world.tell(e.StoreAccepted(record.id))
+    world.tick()
+
+    is_stopped = change in ("withdrawn", "replaced")
+    assert ready_times(world.actions) == {None}
+    assert world.states() == {"shop/web.0": "stopping" if is_stopped else "starting"}
+    assert signals(world.actions) == [signal.SIGTERM] * is_stopped
+
+
+@pytest.mark.parametrize("is_new_master", [False, True])
+def test_a_withdrawn_container_that_was_ready_stays_so_while_it_drains(is_new_master):
+    world = running(instance(readiness=NOTIFY), drain_delay=lambda _record: 5.0)
+    world.tell(e.Notified(world.id(), "READY=1"))
+    record = world.record()
+    if is_new_master:
+        world = World(wanted(), drain_delay=lambda _record: 5.0)
+        world.tell(e.Found(record))
+    else:
+        world.core.reconfigure(wanted(), world.now)
+    draining = world.tick(4.9)
+    assert (ready_times(draining), signals(draining)) == ({100.0}, [])
+    assert signals(world.tick(0.2)) == [signal.SIGTERM]
+
+
+@pytest.mark.parametrize(("readiness", "state"), [(None, "ready"), (NOTIFY, "starting")])
+@pytest.mark.parametrize("is_from_older_release", [False, True])
+def test_a_process_that_restarts_under_a_broken_config_is_ready_only_without_a_check(
+    readiness, state, is_from_older_release
+):
+    web = instance(readiness=readiness, restart_process_only=True)
+    world = adopted(wanted(web), living(web))[0] if is_from_older_release else running(web)
+    world.tell(e.ProcessChanged(world.id(), Life(1, 1, KILLED, world.now), None))
+    world.core.reconfigure(WITHOUT_ITS_CONFIG["broken"], world.now)
+    assert world.states() == {"shop/web.0": "starting"}, "no process runs"
+    world.tell(e.ProcessChanged(world.id(), Life(2, 1, None, world.now), 9))
+    assert world.states() == {"shop/web.0": state}
 
 
 def test_a_wait_for_the_next_start_goes_on_in_the_next_master() -> None:

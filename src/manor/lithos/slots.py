@@ -128,9 +128,16 @@ class Slot:
 
     @property
     def is_ready_unprobed(self) -> bool:
-        """Return whether it is starting, and has neither a hook nor a probe to wait for."""
-        has_probe = self.instance is not None and self.instance.readiness is not None
-        return self.phase is Phase.STARTING and not has_probe and not self.awaits_hooks
+        """Return whether its process runs, and has neither a hook nor a probe to wait for.
+
+        A container that is withdrawn, replaced or broken has no config to ask, so its record has to say so.
+        """
+        record = self.record
+        if self.phase is not Phase.STARTING or record is None or self.awaits_hooks or record.ends >= record.starts:
+            return False
+        if self.instance is None or self.instance.config != record.config:
+            return record.is_unprobed
+        return self.instance.readiness is None
 
     def is_as_in(self, wanted: DesiredState) -> bool:
         name = str(self.name)

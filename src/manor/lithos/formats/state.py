@@ -95,6 +95,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     process_started_at: float = 0.0
     restart_min: float = 0.0
     ready_at: float | None = None
+    is_unprobed: bool = False  # it is known to have no readiness check, even if its config is gone
     unheard: bool = False  # it may have sent READY=1 while no master was running
     starts: int = 1
     ends: int = 0

@@ -43,6 +43,9 @@ def adopt(slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
         # An older release started it. Assume the current sandbox, so that later changes are noticed.
         slot.record = changed(record, sandbox_settings=dict(slot.instance.sandbox_settings))
         actions.append(e.WriteRecord(slot.record))
+    if slot.instance is not None and not slot.upgrading and record.is_unprobed != (slot.instance.readiness is None):
+        slot.record = changed(slot.record, is_unprobed=not record.is_unprobed)  # an older release does not note it
+        actions.append(e.WriteRecord(slot.record))
     if slot.instance is not None and slot.pending is not None:
         actions.append(e.Log("warn", f'"{slot.name}": {slot.pending}'))
     if slot.is_ready_unprobed:
@@ -65,6 +68,7 @@ def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, out
         started_at=now,
         process_started_at=now,
         restart_min=now + config.restart_timeout,
+        is_unprobed=instance.readiness is None,
         restart_process_only=config.restart_process_only,
         kill_timeout=config.kill_timeout,
         pre_stop_delay=config.pre_stop_delay,
