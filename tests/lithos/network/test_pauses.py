@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import json
+import os
 import resource
 import select
 import selectors
+import shutil
 import signal
 import socket
 import time
@@ -17,25 +19,37 @@ from manor.kernel.process import boottime
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.network.draining import MUTE_AHEAD_S
+from manor.lithos.network.pauses import Hold
 from manor.lithos.network.relay import WAITING_MAX, Relay
+from manor.lithos.network.relay_service import RelayService
 from manor.lithos.network.routing import Routes
 from manor.lithos.network.watcher import NetworkWatcher, idle_time
 from manor.lithos.slots import changed
-from tests.lithos.machine import PATIENCE_S
+from manor.model.network.service_map import Pause
+from tests.lithos.machine import BIN, PATIENCE_S
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
+from tests.system import releases
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system
 
 MEMBERS = {name: CONFIGS[name] | {"networks": ["net"]} for name in ("server", "idle", "gated")}
 MEMBERS["stubborn"] = MEMBERS["server"] | {"stop-signal": "WINCH", "kill-timeout": 600}
+SLOW_TO_STOP = {"pre-stop": [{"exec": ["/bin/busybox", "sleep", "600"]}], "pre-stop-timeout": 600}
+MEMBERS["unhealthy"] = MEMBERS["server"] | SLOW_TO_STOP | {"readiness": MEMBERS["gated"]["readiness"]}
+MEMBERS["deaf"] = MEMBERS["idle"] | SLOW_TO_STOP  # no check, and it opens no port
 REQUEST = b"POST / HTTP/1.1\r\n\r\n"
+FAULTY_NFT = """#!/bin/sh
+commands=$(cat)
+case $commands in *"add element"*) [ ! -e "$0.fault" ] || . "$0.fault" ;; esac
+echo "$commands" | {nft} "$@"
+"""
 
 
 class Shop:
     """`db` runs on one node, and has a client on each. The test can serve port 81 in its containers."""
 
-    def __init__(self, lan, max_wait_s=120, listen=(80, 81), drain_delay=60, db="server"):
+    def __init__(self, lan, max_wait_s=120, listen=(80, 81), drain_delay=60, db="server", programs=BIN):
         self.lan = lan
         self.here = lan.node("a", MEMBERS, **{"drain-delay": drain_delay})
         self.there = lan.node("b", MEMBERS)
@@ -48,7 +62,7 @@ class Shop:
         lan.place(self.there, "blog", client="idle")
         lan.publish(wait=False)
         for node in (self.here, self.there):
-            node.call(node.machine.start)
+            node.call(node.machine.start, program=[programs / "lithos_tree"])
         self.old = self.here.container("shop/db_1.0")
         self.web = self.there.container("shop/web_1.0")
         self.local = self.here.container("shop/client.0")
@@ -81,6 +95,15 @@ class Shop:
         self.place(self.here, db_2="server")
         self.here.container("shop/db_2.0")
         self.lan.publish()
+
+    def relays(self):
+        """Return the limits of each relay on the service's node."""
+        files = (self.here.machine.run_dir / "network").glob("relay-*.json")
+        return {file.name: file.read_text() for file in files}
+
+    def change_rules(self, **options):
+        self.lan.schedule["roles"]["shop"]["services"]["cache"] = {"listen": [82]}
+        self.lan.publish(**options)
 
     def connect(self, client, port=80, address=None):
         connection = self.lan.enter_context(client.socket())
@@ -175,6 +198,98 @@ def test_the_time_that_the_old_instance_takes_to_stop_does_not_count(lan):
     shop.here.container("shop/db_2.0")
     shop.lan.publish()
     assert list(responses(held)) == ["shop/db_2.0"] * 3
+
+
+@pytest.mark.parametrize("listen", [[80], []], ids=["declared", "undeclared"])
+@pytest.mark.parametrize("successor", ["unhealthy", "deaf"])
+@pytest.mark.slow
+def test_a_withdrawn_successor_that_never_served_gets_no_connection(lan, successor, listen):
+    def hook_runs():
+        records = RecordStore(shop.here.machine.run_dir / "containers").read_all()[0]
+        return any(record.hooks.is_stopping for record in records)
+
+    shop = Shop(lan, listen=listen, drain_delay=1)
+    clients = (shop.local, shop.remote, shop.here, shop.there)
+    shop.pause()
+    shop.place(shop.here, db_bad=successor)
+    shop.lead_until(lambda: getattr(shop.here.machine.instances().get("shop/db_bad.0"), "pid", None))
+    held = [shop.connect(client) for client in clients]
+
+    lan.place(shop.here, "shop", client="idle")
+    lan.publish()  # the map changes before the supervisor reads the processes file
+    held += [shop.connect(client) for client in clients]
+    shop.here.machine.signal(signal.SIGHUP)
+    shop.lead_until(hook_runs)
+    held += [shop.connect(client) for client in clients]
+    assert is_waiting(*held)
+    shop.resume()
+    assert list(responses(held)) == ["shop/db_2.0"] * len(held)
+
+
+@pytest.mark.parametrize(
+    "fault",
+    ["nft fails", "killed before nft", "killed after nft", "cache lost", "cache lost in an upgrade"],
+)
+@pytest.mark.slow
+def test_connections_keep_waiting_whatever_becomes_of_a_reconciliation(lan, fault, tmp_path, monkeypatch):
+    nft = shutil.which("nft")
+    (tmp_path / "nft").write_text(FAULTY_NFT.format(nft=nft))
+    (tmp_path / "nft").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    is_upgrade = fault == "cache lost in an upgrade"
+    shop = Shop(lan, programs=releases.check_out(releases.LAST) / ".venv/bin" if is_upgrade else BIN)
+    machine, planted = shop.here.machine, tmp_path / "nft.fault"
+    shop.pause()
+    held = [shop.connect(client) for client in (shop.local, shop.here)]
+    assert is_waiting(*held)
+    relays = shop.relays()
+
+    if fault == "nft fails":
+        planted.write_text("exit 1")
+        shop.change_rules(wait=False)
+        wait_until(lambda: "cannot set up the service network" in machine.log(), machine.describe)
+    elif fault.startswith("killed"):
+        load_rules = f'echo "$commands" | {nft} "$@"' if fault == "killed after nft" else ":"
+        planted.write_text(f"[ $PPID != {machine.master.pid} ] || {{ {load_rules}; kill -KILL $PPID; exit; }}")
+        shop.change_rules(wait=False)
+        machine.master.wait(PATIENCE_S)
+    else:
+        machine.kill()
+        (machine.run_dir / "network/applied.json").unlink()
+    planted.unlink(missing_ok=True)
+    if machine.master.poll() is not None:
+        shop.here.call(machine.start)
+    lan.publish()
+
+    held += [shop.connect(client) for client in (shop.local, shop.here)]
+    assert is_waiting(*held)
+    assert shop.relays().keys() == relays.keys()
+    assert is_upgrade or shop.relays() == relays, "the pause ends when it would have"
+    shop.resume()
+    assert list(responses(held)) == ["shop/db_2.0"] * len(held)
+    wait_until(lambda: not cgroups.processes(f"/{machine.cgroup}/lithos-relay"), "the relay's exit")
+
+
+def test_every_running_relay_keeps_its_pauses_until_the_rules_have_changed(tmp_path):
+    def limits():
+        return {file.name: json.loads(file.read_text()) for file in tmp_path.iterdir()}
+
+    service = RelayService(tmp_path, "127.0.0.1", "unused")
+    holds = {"10.0.0.2": Hold(Pause(max_wait_s=30), 2.0)}
+    with contextlib.ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(3)]
+        first, second, dead = sorted(listener.getsockname()[1] for listener in listeners)
+        for port in (first, second, dead):
+            (tmp_path / f"relay-{port}.json").write_text('{"10.0.0.1": [30, 1.0]}')
+        max(listeners, key=socket.socket.getsockname).close()
+        running = (f"relay-{first}.json", f"relay-{second}.json")
+
+        assert [service.prepare(port, holds) for port in (None, second, dead)] == [first, second, first]
+        assert [limits()[name] for name in running] == [{"10.0.0.1": [30, 1.0], "10.0.0.2": [30, 2.0]}] * 2
+        service.retire_others(second, holds)
+        assert limits() == {name: {"10.0.0.2": [30, 2.0]} for name in running}
+        service.retire_others(None, {})
+        assert limits() == {}
 
 
 def test_a_connection_keeps_waiting_when_a_rollback_renews_the_pause(tmp_path):

@@ -3,7 +3,8 @@
 Without a declared port or a health check, an instance is ready as soon as it starts. A rolling update would then send
 it connections, and stop its predecessor, before it accepts any.
 
-During an update, the service map may say on which ports. No time limit lifts that.
+During an update, the service map may say on which ports. No time limit lifts that. Nor does a rollback, which
+takes those ports out of the map: in a pause, a withdrawn instance keeps its traffic only if it has had some.
 """
 
 from __future__ import annotations
@@ -57,6 +58,33 @@ def find_listeners(services: ServiceMap, records: Iterable[Record], known: Colle
             if expected is not None and has_own_ports(record) and expected.missing(read_ports(record)):
                 found.held_back.add(record.id)
     return found
+
+
+def _find_withdrawn_in_pause(services: ServiceMap, records: Iterable[Record]) -> set[str]:
+    """Return the ids of the containers of paused services that are stopping, or that the map no longer wants."""
+    current: set[str] = set()
+    draining: set[str] = set()
+    for service in services.services.values():
+        if service.pause is not None:
+            here = service.backends.get(services.node, Backend())
+            current.update(f"{service.sandbox}/{entry}" for entry in here.entries)
+            draining.update(f"{service.sandbox}/{entry}" for entry in here.draining)
+    withdrawn = set()
+    for record in records if current or draining else ():
+        entry = InstanceName.parse(record.name).entry
+        if entry in draining or (entry in current and record.state == "stopping"):
+            withdrawn.add(record.id)
+    return withdrawn
+
+
+def find_admitted(
+    services: ServiceMap, records: Collection[Record], listeners: Listeners, admitted: Collection[str] | None
+) -> set[str]:
+    """Return the ids of the ready containers that may get traffic. `admitted` is the previous result, if known."""
+    ready = {record.id for record in records if record.ready_at is not None} - listeners.held_back
+    if admitted is None:
+        return ready
+    return ready - _find_withdrawn_in_pause(services, records).difference(admitted)
 
 
 def expectations_of(services: ServiceMap) -> dict[str, ExpectedPorts]:

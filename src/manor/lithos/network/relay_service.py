@@ -2,6 +2,8 @@
 
 A relay accepts connections while its file `relay-PORT.json` exists. Its socket listens before the process starts, so
 the first connections wait in the backlog. The next pause gets a new relay, and so the code of the installed release.
+
+Those files are the only list of the relays. Any that runs may hold connections, so none is retired during a pause.
 """
 
 from __future__ import annotations
@@ -26,6 +28,8 @@ from manor.lithos.network.pauses import Hold
 BACKLOG: Final = 4_096
 _IP_FREEBIND: Final = 15  # linux/in.h; after a boot, the address is added later
 
+_Limits = dict[str, tuple[int, float]]  # see `Relay`
+
 
 class RelayService:
     """The relay of one machine. Its methods need the router's lock."""
@@ -36,23 +40,27 @@ class RelayService:
         self._cgroup = f"/{parent_cgroup}/lithos-relay"
 
     def prepare(self, port: int | None, holds: Mapping[str, Hold]) -> int | None:
-        """Return the port of a relay that knows these pauses: `port` if that one runs, None if none can start."""
+        """Add these pauses to the running relays, or start one. Return its port, or None if none can start.
+
+        Of several relays, the one on `port` is preferred.
+        """
+        running = self._running_ports()
         try:
-            if port is None or not self._is_listening(port):
+            if not running:
                 return self._start(holds)
-            self._write_limits(port, holds)
+            for one in running:
+                self._write_limits(one, self._read_limits(one) | _limits_of(holds))
         except OSError as error:  # the routes must be updated regardless
             log.error("cannot hold connections during a pause: %s", error.strerror or error)
-            return None
-        return port
+        return port if port in running else min(running, default=None)
 
     def retire_others(self, port: int | None, holds: Mapping[str, Hold]) -> None:
-        """End all other relays and pauses. Call it once the rules lead to the successors."""
-        for file in self._directory.glob("relay-*.json"):
-            if port is not None and file == self._limits_file(port):
-                self._write_limits(port, holds)
+        """End all other pauses, and all relays if `port` is None. Call it once the rules lead to the successors."""
+        for one in self._ports():
+            if port is not None and self._is_listening(one):
+                self._write_limits(one, _limits_of(holds))
             else:
-                file.unlink()
+                self._limits_file(one).unlink()
 
     def stop(self) -> None:
         with contextlib.suppress(OSError):
@@ -64,10 +72,17 @@ class RelayService:
             listener.bind((self._address, 0))
             listener.listen(BACKLOG)
             port: int = listener.getsockname()[1]
-            self._write_limits(port, holds)
+            self._write_limits(port, _limits_of(holds))
             arguments = [str(listener.fileno()), str(self._limits_file(port)), self._cgroup]
             start_detached([sys.executable, "-P", "-m", relay.MODULE, *arguments], listener)
         return port
+
+    def _ports(self) -> list[int]:
+        names = (file.stem.removeprefix("relay-") for file in self._directory.glob("relay-*.json"))
+        return [int(name) for name in names if name.isdecimal()]
+
+    def _running_ports(self) -> list[int]:
+        return list(filter(self._is_listening, self._ports()))
 
     def _is_listening(self, port: int) -> bool:
         with _new_socket() as probe:
@@ -77,12 +92,21 @@ class RelayService:
                 return error.errno == errno.EADDRINUSE
         return False
 
-    def _write_limits(self, port: int, holds: Mapping[str, Hold]) -> None:
-        limits = {address: (hold.pause.max_wait_s, hold.ends_at) for address, hold in holds.items()}
+    def _read_limits(self, port: int) -> _Limits:
+        try:
+            return msgspec.json.decode(self._limits_file(port).read_bytes(), type=_Limits)
+        except msgspec.MsgspecError:
+            return {}
+
+    def _write_limits(self, port: int, limits: _Limits) -> None:
         write_whole(self._limits_file(port), msgspec.json.encode(limits))
 
     def _limits_file(self, port: int) -> Path:
         return self._directory / f"relay-{port}.json"
+
+
+def _limits_of(holds: Mapping[str, Hold]) -> _Limits:
+    return {address: (hold.pause.max_wait_s, hold.ends_at) for address, hold in holds.items()}
 
 
 def _new_socket() -> socket.socket:

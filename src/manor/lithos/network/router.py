@@ -41,8 +41,8 @@ from manor.lithos.network.dns import Zone
 from manor.lithos.network.draining import mute_before_kill
 from manor.lithos.network.hosts_file import forward_hosts, prepare_hosts, update_hosts
 from manor.lithos.network.listeners import (
-    Listeners,
     expectations_of,
+    find_admitted,
     find_listeners,
     find_substitute_ports,
     has_own_ports,
@@ -69,8 +69,19 @@ JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a sha
 JOIN_POLL_S: Final = 0.1
 
 
+class _History(msgspec.Struct, frozen=True, kw_only=True):
+    """history.json: what earlier reconciliations have seen, and no later one can find out. It is only ever replaced."""
+
+    holds: dict[str, Hold] = {}  # by virtual IP
+    listening: set[str] = set()  # container ids
+    admitted: set[str] | None = None  # container ids; None if unknown
+
+
 class _Applied(msgspec.Struct, frozen=True, kw_only=True):
-    """applied.json. It is only a cache: without it, everything is applied again."""
+    """applied.json. It is only a cache: without it, everything is applied again.
+
+    Older releases have no history.json, and keep `holds` and `listening` here.
+    """
 
     map_stamp: str = ""
     ruleset: Ruleset = Ruleset()
@@ -98,6 +109,7 @@ class Router:
         self._directory = places.runtime / "network"
         self._standby = standby_path(Path(config.services_file))
         self._applied_file = self._directory / "applied.json"
+        self._history_file = self._directory / "history.json"
         self._temporary_file = places.self_test / "services.json"
         self._records = RecordStore(places.records)
         self._name_service = NameService(self._directory, config.cgroup_name)
@@ -301,16 +313,23 @@ class Router:
     ) -> tuple[_Applied, Routes]:
         joined = self._joined_networks(services)
         now = process.boottime()
-        listeners = find_listeners(services, records, old.listening, now)
-        candidates = [_unless_held_back(record, listeners) for record in records]
+        history = self._read_history()
+        known = history or _History(holds=old.holds, listening=old.listening)
+        listeners = find_listeners(services, records, known.listening, now)
+        admitted = find_admitted(services, records, listeners, known.admitted)
+        holds = track_pauses(self._config, services, known.holds, now)
+        if (seen := _History(holds=holds, listening=listeners.listening, admitted=admitted)) != history:
+            self._write_history(seen)
+        candidates = [_unless_admitted(record, admitted) for record in records]
         routes = plan_routes(self._config, services, candidates, find_substitute_ports(services, records))
         routes.listening = {record.name for record in records if record.id in listeners.listening}
-        routes.held_back = {record.name for record in records if record.id in listeners.held_back}
+        ready = (record for record in records if record.ready_at is not None)
+        routes.held_back = {record.name for record in ready if record.id not in admitted}
         routes.expected = listeners.expected
         routes.with_own_ports = list(filter(has_own_ports, records))
         routes.expected_ports = expectations_of(services)
         mute_before_kill(records, routes, now)
-        holds = self._hold_connections(services, records, old, routes)
+        self._hold_connections(services, records, holds, old.relay_port, routes)
         groups = {Access.of(record): record.link_group for record in records if record.link_group is not None}
         routes.host_ports = {group: self._sandbox(access.sandbox).allow_host_ports for access, group in groups.items()}
         ingress_ports = read_ingress_ports(Path(self._config.ingress_ports_file))
@@ -352,17 +371,15 @@ class Router:
         return new, routes
 
     def _hold_connections(
-        self, services: ServiceMap, records: list[Record], old: _Applied, routes: Routes
-    ) -> dict[str, Hold]:
-        """Have a relay ready while a service is paused, and add it to the routes. Return all pauses of the map."""
+        self, services: ServiceMap, records: list[Record], holds: dict[str, Hold], port: int | None, routes: Routes
+    ) -> None:
+        """Have a relay ready while a service is paused, and add it to the routes. `port` is where they led so far."""
         now = process.boottime()
-        holds = track_pauses(self._config, services, old.holds, now)
         active = {address: hold for address, hold in holds.items() if now < hold.ends_at}
         if active:
-            routes.relay_port = self._relay.prepare(old.relay_port, old.holds | holds)
+            routes.relay_port = self._relay.prepare(port, holds)
         if routes.relay_port is not None:
             divert_paused(self._config, services, records, active, routes)
-        return holds
 
     def _connect_nodes(self, old: _Applied, overlay: Overlay | None) -> str:
         """Apply the overlay network and return why that failed. Containers without `networks` do not need it."""
@@ -442,6 +459,18 @@ class Router:
         except (FileNotFoundError, msgspec.MsgspecError):
             return _Applied()
 
+    def _read_history(self) -> _History | None:
+        try:
+            return msgspec.json.decode(self._history_file.read_bytes(), type=_History)
+        except (FileNotFoundError, msgspec.MsgspecError):
+            return None
+
+    def _write_history(self, history: _History) -> None:
+        try:
+            write_whole(self._history_file, msgspec.json.encode(history))
+        except OSError as error:  # the routes must be updated regardless
+            log.error("cannot write %s: %s", self._history_file, error.strerror or error)
+
     def _hosts_of(self, record: Record) -> Path:
         return self._places.files_of(record.id) / "hosts"
 
@@ -461,8 +490,8 @@ def _sandbox_of(record: Record) -> str:
     return InstanceName.parse(record.name).sandbox
 
 
-def _unless_held_back(record: Record, listeners: Listeners) -> Record:
-    return msgspec.structs.replace(record, ready_at=None) if record.id in listeners.held_back else record
+def _unless_admitted(record: Record, admitted: set[str]) -> Record:
+    return record if record.id in admitted else msgspec.structs.replace(record, ready_at=None)
 
 
 def _tunnel_port(applied: _Applied) -> int | None:

@@ -180,7 +180,7 @@ def plan_routes(
     records = list(records)
     routes.generation, routes.confirmed_generation = services.generation, services.confirmed_generation
     routes.withdrawn = {record.id for record in records if record.state == "stopping"}
-    routes.closed = {record.id: record.address for record in records if record.closed_at is not None}
+    routes.closed = {record.id: record.address for record in records if _is_closed(record)}
     _plan_pools(config, services, records, routes)
     serving: dict[str, list[Record]] = defaultdict(list)
     for record in filter(_is_serving, records):
@@ -314,6 +314,15 @@ def _is_serving(record: Record) -> bool:
     """Return whether it became ready, is healthy and has been neither closed nor sent its stop signal."""
     is_up = record.state in ("running", "stopping") and record.term_sent_at is None and record.closed_at is None
     return is_up and record.ready_at is not None and record.stop_reason is None
+
+
+def _is_closed(record: Record) -> bool:
+    """Return whether other nodes get no new connections to it.
+
+    They take any stopping instance for one that drains, also if it was never ready.
+    """
+    is_withdrawn_unready = record.state == "stopping" and record.ready_at is None
+    return record.closed_at is not None or (is_withdrawn_unready and record.shared_network is None)
 
 
 def _endpoints(
