@@ -1,16 +1,24 @@
 """What an update costs the clients of examples/orders, whose `web` pauses, with manor's default settings.
 
 The parts are releases that crash, good ones while an event stream is open, unhealthy ones, and ones that serve errors.
+`MANOR_BENCH_CRASHES` sets the number of releases that crash; up to ten good ones are spread evenly between them.
+
+If a request fails that should not, or the run breaks off, a directory /var/tmp/manor-bench-logs-* keeps the node's logs
+and the times of the failed requests. The project's nginx writes its errors to `lithos/`, like every container.
 """
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import os
+import shutil
 import statistics
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.measure import Row, Size
@@ -28,6 +36,7 @@ RECOVERED_S = 5.0  # without a failed request
 GIVE_UP_S = 180.0
 STREAM_ADDS_S_MAX = 3
 ERRORS_S_MAX = 60
+GOOD_RELEASES_MAX = 10
 
 _Deployments = list[list[orders.Request]]  # the requests during each
 
@@ -48,22 +57,58 @@ class _Shop:
     def good_release(self) -> list[orders.Request]:
         self.version += 1
         orders.set_version(self.project, self.version)
-        with orders.traffic([self.site], f"good{next(self._labels)}", REQUESTS_PER_S) as requests:
+        with self._traffic("good") as requests:
             time.sleep(TRAFFIC_MARGIN_S)
             self.deploy()
             time.sleep(TRAFFIC_MARGIN_S)
         return requests
 
-    def bad_release(self, *, status: int | None, baseline_s: float = TRAFFIC_MARGIN_S) -> list[orders.Request]:
+    def bad_release(self, *, serves_errors: bool = False) -> list[orders.Request]:
         """Deploy the edited project, and send requests until they have stopped failing or `GIVE_UP_S` have passed."""
-        with orders.traffic([self.site], f"bad{next(self._labels)}", REQUESTS_PER_S) as requests:
-            time.sleep(baseline_s)
-            self._user.manor(self.project, "deploy", status=status)
+        with self._traffic("bad", may_fail=serves_errors) as requests:
+            time.sleep(BASELINE_S if serves_errors else TRAFFIC_MARGIN_S)
+            self._user.manor(self.project, "deploy", status=None if serves_errors else 1)
             time.sleep(TRAFFIC_MARGIN_S)
             deadline = time.monotonic() + GIVE_UP_S
             while _has_just_failed(requests) and time.monotonic() < deadline:
                 time.sleep(1)
         return requests
+
+    @contextlib.contextmanager
+    def _traffic(self, kind: str, *, may_fail: bool = False) -> Iterator[list[orders.Request]]:
+        """Send requests during one release, print their result, and keep the logs if something went wrong."""
+        label = f"{kind}{next(self._labels)}"
+        requests: list[orders.Request] = []
+        try:
+            with orders.traffic([self.site], label, REQUESTS_PER_S) as requests:
+                yield requests
+        except Exception:
+            self._keep_logs(label, requests)
+            raise
+        failures = sum(request.error is not None for request in requests)
+        waited = f"the longest wait {_longest_waits([requests])[0]:.1f} s"
+        began = _wall_time(requests[0].due)
+        print(f"{began} {label}: {failures} of {len(requests)} failed, {waited}, load {os.getloadavg()[0]:.1f}")
+        if failures and not may_fail:
+            self._keep_logs(label, requests)
+
+    def _keep_logs(self, label: str, requests: list[orders.Request]) -> None:
+        """Copy the node's logs before they are rotated, and list the failed requests beside them."""
+        directory = Path(tempfile.mkdtemp(prefix=f"manor-bench-logs-{label}-", dir="/var/tmp"))
+        print(f"the logs of {label} are in {directory}")
+        failures = (
+            f"sent {_wall_time(request.due)} failed {_wall_time(request.due + request.wait_s)} {request.error}\n"
+            for request in requests
+            if request.error is not None
+        )
+        (directory / "failed-requests.log").write_text("".join(failures))
+        cluster = self._user.cluster
+        (node,) = cluster.names
+        for name in ("lithos", "verwalter"):
+            with contextlib.suppress(shutil.Error):  # a file was rotated meanwhile; the others are copied
+                shutil.copytree(cluster.file(node, f"/var/log/{name}"), directory / name, symlinks=True)
+        journal = cluster.run(node, "journalctl", "--utc", "--output=short-iso-precise")
+        (directory / "journal.log").write_text(journal)
 
 
 def run(size: Size, parts: Sequence[str] = PARTS) -> Iterable[Row]:
@@ -79,13 +124,14 @@ def run(size: Size, parts: Sequence[str] = PARTS) -> Iterable[Row]:
 
 
 def _crash(shop: _Shop, size: Size) -> Iterator[Row]:
-    releases = 10 if size is Size.FULL else 2
+    releases = int(os.environ.get("MANOR_BENCH_CRASHES", 10 if size is Size.FULL else 2))
     shop.deploy()
     good, crashing = [], []
     for number in range(releases):
-        good.append(shop.good_release())
-        with orders.crashing(shop.project, before_listening=number % 2 == 1):
-            crashing.append(shop.bad_release(status=1))
+        if len(good) * releases <= number * GOOD_RELEASES_MAX:
+            good.append(shop.good_release())
+        with orders.crashing(shop.project, before_listening=number % 2 == 1, module=f"missing_{number}"):
+            crashing.append(shop.bad_release())
         assert shop.site.version() == shop.version
 
     good_waits, waits = _longest_waits(good), _longest_waits(crashing)
@@ -125,7 +171,7 @@ def _unhealthy(shop: _Shop, size: Size) -> Iterator[Row]:
         for _ in range(releases):
             shop.deploy()
             with orders.failing_to_list(shop.project):
-                unhealthy.append(shop.bad_release(status=1))
+                unhealthy.append(shop.bad_release())
     yield Row(f"{releases} unhealthy releases: the longest wait", max(_longest_waits(unhealthy)), "s")
     yield _failed("failed during unhealthy releases", unhealthy)
 
@@ -139,13 +185,18 @@ def _errors(shop: _Shop, size: Size) -> Iterator[Row]:
         for _ in range(releases):
             shop.deploy()
             with orders.failing_to_list(shop.project):
-                requests = shop.bad_release(status=None, baseline_s=BASELINE_S)
+                requests = shop.bad_release(serves_errors=True)
             failed = [request for request in requests if request.error is not None]
             ends = [request.due + request.wait_s for request in failed]
             spans.append(max(ends) - min(ends))
     shop.site = usual_site
     note = f"the longest of {', '.join(f'{span:.1f}' for span in spans)}"
     yield Row("a release that serves errors does so for", max(spans), "s", note=note, at_most=ERRORS_S_MAX)
+
+
+def _wall_time(monotonic: float) -> str:
+    moment = datetime.fromtimestamp(time.time() - time.monotonic() + monotonic, UTC)
+    return moment.isoformat(timespec="milliseconds")
 
 
 def _has_just_failed(requests: list[orders.Request]) -> bool:

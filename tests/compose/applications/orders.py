@@ -60,10 +60,10 @@ def edited(file, old, new):
 
 
 @contextlib.contextmanager
-def crashing(project, *, before_listening=False):
+def crashing(project, *, before_listening=False, module="a_missing_module"):
     """Make `web` crash at its start. gunicorn opens its port before it loads the code, unless it is told to preload."""
     with (
-        edited(project / "orders/wsgi.py", "from django", "import a_missing_module\nfrom django"),
+        edited(project / "orders/wsgi.py", "from django", f"import {module}\nfrom django"),
         edited(project / "compose.yaml", "gunicorn ", "gunicorn --preload " if before_listening else "gunicorn "),
     ):
         yield
