@@ -10,7 +10,7 @@ from benchmarks.measure import Row, Size
 from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
 from tests.compose.deployment import bare_nodes
 
-IN_SERVICE_S_MAX = 20
+IN_SERVICE_S_MAX = 80  # of which the rule waits 60
 
 
 def run(size: Size) -> Iterable[Row]:

@@ -1,6 +1,7 @@
 """What an update costs the clients of examples/orders, whose `web` pauses, with manor's default settings.
 
 The parts are releases that crash, good ones while an event stream is open, unhealthy ones, and ones that serve errors.
+Only the last sets `watch: auto`, without which they would stay.
 `MANOR_BENCH_CRASHES` sets the number of releases that crash; up to ten good ones are spread evenly between them.
 
 If a request fails that should not, or the run breaks off, a directory /var/tmp/manor-bench-logs-* keeps the node's logs
@@ -35,7 +36,7 @@ BASELINE_S = 30.0  # of good traffic, for the release watch to compare with
 RECOVERED_S = 5.0  # without a failed request
 GIVE_UP_S = 180.0
 STREAM_ADDS_S_MAX = 3
-ERRORS_S_MAX = 60
+ERRORS_S_MAX = 120  # of which the rule waits 60
 GOOD_RELEASES_MAX = 10
 
 _Deployments = list[list[orders.Request]]  # the requests during each
@@ -181,7 +182,7 @@ def _errors(shop: _Shop, size: Size) -> Iterator[Row]:
     usual_site = shop.site
     shop.site = orders.Site(usual_site.address, port=80)
     spans = []
-    with orders.on_port_80(shop.project):
+    with orders.on_port_80(shop.project), orders.with_automatic_rollback(shop.project):
         for _ in range(releases):
             shop.deploy()
             with orders.failing_to_list(shop.project):

@@ -55,7 +55,7 @@ def check_an_unhealthy_release_is_rolled_back_unless_it_migrated(user, project):
         file.write(UNHEALTHY)
     with _load(user) as failures:
         error = user.manor(project, "deploy", "--version", "v2", status=1)
-    assert "the rollback is safe, because the schema of db is unchanged" in error
+    assert "the schema and known migration tables of db are unchanged; rows, files and queues were not" in error
     # On a busy machine, the two starts may take longer than a request waits.
     assert [failure for failure, waited_s in failures if waited_s < 25] == []
 

@@ -71,7 +71,6 @@ PROGRESS = re.compile(
     r"|(db|web): (starting|not ready yet|failing|restarted) on "
     r"|migrate: running"
     r"|build: (running|ready)"
-    r"|shop: do not count on an automatic rollback "  # if the node was too busy to read the schema in time
     r"|.*has no certificate yet, "  # if the first order came before the ingress
     r"|shop/data: \w+ing .* \(node1\)$"
 )

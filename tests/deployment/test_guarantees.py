@@ -43,14 +43,16 @@ def shop(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "top_level", "update", "bad_release", "data"),
     [
-        ("", "", "a new web starts before the old one stops.", "rolls them back automatically.", "has no volumes"),
+        ("", "", "a new web starts before the old one stops.", "is rolled back automatically.", "has no volumes"),
         (
             UPLOADS,
             "",
             "a change to web pauses it.",
-            "safe for your data.",
+            "is not rolled back automatically; manor alerts you.",
             "`uploads` is stored on one server, with no",
         ),
+        (UPLOADS, "x-manor: {update: {watch: auto}}", "pauses", "only if manor sees the schema unchanged.", "uploads"),
+        ("environment: {DB_HOST: db.test}", "", "starts before", "is not rolled back", "has no volumes"),
         (f"scale: 2, {STOP_FIRST.strip('`')}", "x-manor: {update: {watch: alert}}", "in turn", "not rolled back", "no"),
     ],
 )
@@ -94,7 +96,7 @@ def test_they_are_listed_after_a_change_and_in_a_dry_run(shop):
 
     page = describe_project("shop", shop.cluster.view(), (), {}, shop.release.spec)
     effects = [guarantee.effect for guarantee in page.guarantees]
-    assert effects == [Effect.PAUSE, Effect.ROLLED_BACK_IF_SAFE, Effect.DOWN]
+    assert effects == [Effect.PAUSE, Effect.REPORTED, Effect.DOWN]
 
 
 def test_more_nodes_are_a_change_even_if_everything_stays_on_one(shop):

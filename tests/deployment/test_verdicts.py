@@ -50,8 +50,7 @@ def report(virtual_clock):
 
 def test_without_the_flag_it_looks_once(report):
     assert report(role("watching"), wait=False) == []
-    (line,) = report(role("watching", only_reports=True), wait=False)
-    assert "do not count on an automatic rollback of v2; if it fails, `manor rollback -p shop`" in line
+    assert report(role("watching", only_reports=True), wait=False) == [], "the guarantees have said so"
     (line,) = report(role("watching", only_reports=True, only_reports_because="db has migrated"), wait=False)
     assert "rollback of v2, because db has migrated; if it fails" in line
     assert report({"version": "v2"}, wait=False) == report(None, wait=False) == []

@@ -14,7 +14,10 @@ from manor.http.client import Client, ClientError
 _DOMAIN: Final = "counter.test"  # the ingress counts the requests for domains, not those for a published port
 _OVERRIDES: Final = {
     "domain.yaml": f"services: {{web: {{x-manor: {{domains: [{_DOMAIN}]}}}}}}\n",
-    "wrong-store.yaml": "services: {web: {environment: {STORE_URL: 'http://store:9001/'}}}\n",
+    # The counter has data, so only this setting has it rolled back.
+    "wrong-store.yaml": (
+        "services: {web: {environment: {STORE_URL: 'http://store:9001/'}}}\nx-manor: {update: {watch: rollback}}\n"
+    ),
 }
 _PAUSE_S: Final = 0.1
 _GOOD_VISITS: Final = 100  # for the new release to be compared with

@@ -78,7 +78,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         base_image: a digest of the image without its settings and mounted files.
         seeds: for each volume, a digest of the image's files at its mount point.
         image_digests: vagga's records of the images that it has pulled.
-        untracked_bases: only 1.0.0 writes and reads these.
+        untracked_bases: the other images that it is made from. Only a leader of 1.0.0 reads these.
     """
 
     image: str = ""

@@ -22,7 +22,8 @@ def announce(history, **state):
     """`history` is like `v2 started, v2 current`. Returns what an agent reads."""
     steps = (step.split(" ", 1) for step in history.split(", "))
     events = [
-        ReleaseEvent(at=at, version=version, kind=kind, reason="500s") for at, (version, kind) in enumerate(steps)
+        ReleaseEvent(at=at, version=version, kind=kind, reason="500s" if kind == "failed" else None)
+        for at, (version, kind) in enumerate(steps)
     ]
     listed = list_announcements("shop", events, RoleState(**{"version": "v1", "version_ts": 0, "slots": {}, **state}))
     return msgspec.convert(msgspec.to_builtins(listed), list[announcements.Announcement])

@@ -88,6 +88,10 @@ def on_port_80(project):
     return edited(project / "compose.yaml", f'"{PORT}:80"', '"80:80"')
 
 
+def with_automatic_rollback(project):
+    return edited(project / "compose.yaml", "name: orders\n", "name: orders\nx-manor: {update: {watch: auto}}\n")
+
+
 def failing_to_list(project):
     """Make the list of orders respond with status 500. So does the health check, if there is one."""
     return edited(project / "orders/views.py", 'order_by("-id")', 'order_by("-missing")')

@@ -16,6 +16,7 @@ import pytest
 from manor.lithos.fingerprints import outside, volume_scan
 from manor.lithos.fingerprints.observer import Container, Project, ProjectObserver
 from manor.model.data_observation import DataRequest
+from manor.model.updates.data_variables import find_data_variable
 from tests.waiting import wait_until
 
 REQUEST = DataRequest(id="1", baseline="1", entries={"web-b": ("data",)})
@@ -31,6 +32,7 @@ class Update:
         self._file = directory / "listing"
         self._started_ns = []
         self._ready = set()
+        self.exited = set()
         self.containers = []
         self.reloads = True
         self.observers = []
@@ -52,7 +54,13 @@ class Update:
 
     def _project(self):
         volumes = {"data": lambda: self.volume}
-        return Project(volumes=volumes, containers=self.containers, started_ns=self._started_ns, ready=self._ready)
+        return Project(
+            volumes=volumes,
+            containers=self.containers,
+            started_ns=self._started_ns,
+            ready=self._ready,
+            exited=self.exited,
+        )
 
     def _follow(self):
         if self.reloads or not self.observers:
@@ -249,6 +257,18 @@ def test_a_change_counts_unless_all_of_its_writers_are_known_to_be_old(migrating
     assert migrating.observe().rewritten.startswith("'photos/")
 
 
+def test_uploads_to_the_old_release_are_no_work_of_the_new_one(migrating):
+    migrating.start_successor()
+    photos = migrating.volume / "photos"
+    for path in migrating.volume.rglob("*.*"):
+        path.write_text("uploaded")
+    assert not migrating.observe().work
+    subprocess.run(["sh", "-c", "echo converted > new.jpg"], cwd=photos, check=True)
+    assert migrating.observe().work == "files in the volume `data` are being written"
+    migrating.exited = {"web-b"}
+    assert not migrating.observe().work
+
+
 def test_new_files_logs_and_modes_are_work_but_no_migration(update):
     assert not update.observe().work
     update.start_successor()
@@ -318,9 +338,36 @@ def test_variables_that_name_a_database_elsewhere(name, value, is_outside):
 
 
 def test_a_connection_to_a_database_port_counts_unless_it_leads_to_the_project(monkeypatch):
-    monkeypatch.setattr(outside, "_read_variables", lambda _: {})
+    monkeypatch.setattr(outside, "_environments", lambda _: [])
     monkeypatch.setattr(ipaddress.IPv4Address, "is_loopback", False)
     with socket.create_server(("127.0.0.85", 0)) as server, socket.create_connection(server.getsockname()):
         monkeypatch.setattr(outside, "_PORTS", {server.getsockname()[1]})
         assert outside.uses_outside_database([os.getpid()], set())
         assert not outside.uses_outside_database([os.getpid()], {"127.0.0.85", "127.0.0.1"})
+        assert outside.describe_data_use([os.getpid()]).startswith(f"connects to port {server.getsockname()[1]}")
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "is_sign"),
+    [
+        ("DATABASE_URL", "", True),
+        ("JOBS", "redis://cache:6379/0", True),
+        ("CELERY_BROKER_URL", "", True),
+        ("ConnectionStrings__Default", "", True),
+        ("spring.datasource.url", "", True),
+        ("NEXT_PUBLIC_SUPABASE_URL", "https://x.example", True),
+        ("SENTRY_DSN", "https://key@errors.example/1", False),
+        ("ADBLOCK", "1", False),
+        ("PATH", "/usr/lib/postgresql/15/bin", False),
+    ],
+)
+def test_variables_that_are_a_sign_of_data(name, value, is_sign):
+    with subprocess.Popen(["/bin/cat"], env={name: value}, stdin=subprocess.PIPE) as process:
+        container = Container("web", Path("web"), [process.pid])
+        wait_until(lambda: name in Path(f"/proc/{process.pid}/environ").read_text(), "its variables")
+        assert (find_data_variable({name: value}) == name) == is_sign
+        if is_sign:
+            observation = ProjectObserver(Path(os.devnull)).observe(
+                DataRequest(id="1"), Project(volumes={}, containers=[container])
+            )
+            assert observation.data_sign.startswith(f"web has the variable {name!r}")

@@ -12,8 +12,11 @@ import msgspec
 import pytest
 
 from manor.kernel.files import write_whole
+from manor.lithos.fingerprints.schema import MIGRATION_TABLES
 from manor.model.data_observation import DataRequest
 from manor.model.network.service_map import ServiceMap
+from manor.shell import shell_command, shell_script
+from manor.shell.statuses import BUSY
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 
@@ -174,3 +177,30 @@ def test_only_a_migration_changes_the_fingerprint_and_a_running_one_is_work(serv
         finally:
             client.kill()
     assert not server.observe().schemas
+
+
+@pytest.mark.parametrize(
+    "statements",
+    ["select {sleep}(600)", "begin; insert into orders values (1); select 1"],
+    ids=["a long query", "an open transaction"],
+)
+def test_what_a_starting_instance_does_between_its_writes_is_work(server, statements):
+    script = shell_script("postgres_schema" if server.is_postgres else "mysql_schema")
+    inside = ["--master", server.machine.config, "--in", "shop/db-a.0"]
+
+    def status(starting):
+        command = shell_command(script, MIGRATION_TABLES, starting)
+        return server.machine.run("lithos_cmd", *inside, *command, stdin=subprocess.DEVNULL).returncode
+
+    client = ["psql", "-h", "127.0.0.1", "shop"] if server.is_postgres else ["mysql", "--unbuffered", "shop"]
+    own_addresses = "127.0.0.1,localhost"
+    assert status(own_addresses) == 0
+    command = [Path(sys.executable).with_name("lithos_cmd"), *inside, *client]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, text=True) as session:
+        try:
+            session.stdin.write(statements.format(sleep="pg_sleep" if server.is_postgres else "sleep") + ";\n")
+            session.stdin.flush()
+            wait_until(lambda: status(own_addresses) == BUSY, "the work to be seen")
+            assert status("192.0.2.1") == 0
+        finally:
+            session.kill()

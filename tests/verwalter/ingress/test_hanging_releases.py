@@ -5,6 +5,7 @@ are recorded, and those of each site are then played to the real scheduler.
 """
 
 import contextlib
+import itertools
 import threading
 import time
 from collections import Counter, defaultdict
@@ -138,8 +139,9 @@ def recording():
 def judge(outcomes):
     shop = WatchedProject()
     shop.deploy("v2", "web")
-    shop.web_outcomes = iter(outcomes)
-    version = shop.run(len(outcomes) * SAMPLE_MS / 1000 + 30)
+    # A failure has to last for a minute, so the end of the recording goes on.
+    shop.web_outcomes = itertools.chain(outcomes, itertools.cycle(outcomes[len(outcomes) // 2 :]))
+    version = shop.run(len(outcomes) * SAMPLE_MS / 1000 + 90)
     return version, shop.verdict
 
 

@@ -709,3 +709,12 @@ def test_a_deployment_says_that_a_crash_was_rolled_back_onto_a_changed_schema(mo
     monkeypatch.setattr(follow, "process_log_lines", lambda *_: "")
     with pytest.raises(DeployFailed, match=f"\n{last_line}$"):
         follow.follow_releases(Session(Connection(Agent(shop)), JsonDisplay()), {"shop": "v2"})
+
+
+def test_only_files_that_a_replaced_service_can_read_are_compared():
+    first = copy.deepcopy(SHOP)
+    first["commands"]["migrate"]["named_volumes"] = ["static", "uploads"]
+    first["daemons"]["worker"]["named_volumes"] = ["static"]
+    shop = Shop(first)
+    shop.deploy_web()
+    assert shop.play.schedule["network"]["data_requests"]["shop"]["job_volumes"] == ["uploads"]

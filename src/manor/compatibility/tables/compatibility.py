@@ -3,6 +3,7 @@
 from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
+    keywords={"compatibility.retired.updates": {"this": "role"}},
     names={
         "compatibility.retired.cli.volume_transfer:ON_NODE": "compatibility.retired.nodes:VOLUME_COMMAND",
         "compatibility.retired.cli.volume_transfer:POLL_S": "client.wait:EVERY_S",

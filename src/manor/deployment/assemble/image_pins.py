@@ -95,6 +95,8 @@ class ImagePins:
             if built:  # the cluster's records stay as they are, because Docker and skopeo name other digests
                 digests = [self._wanted[base].get(image.key, image) for image in built]
                 services[name] = replace(services[name], image_digests=msgspec.to_builtins(digests))
+            untracked = self._references[base] - {image.reference for image in built}
+            services[name] = replace(services[name], untracked_bases=sorted(untracked))
         if unpinned != self._unpinned:
             self._unpinned = unpinned
             write_whole(self._cache, msgspec.json.encode(unpinned), mode=0o600)

@@ -378,10 +378,11 @@ def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Pr
     else:
         message = f"{daemon} {fault}; {update.to} is not rolled back{reason}"
         remedy = describe_ways_out(name, update)
-    is_serving = len(unready) < len(instances)
+    # No request fails while old instances serve beside a migration.
+    is_harmless = bool(update.kept_because) and not update.awaits_fix and len(unready) < len(instances)
     yield snapshot.problem(
         Kind.UPDATE_STUCK,
-        "warning" if is_serving and fault is None else "critical",
+        "warning" if is_harmless else "critical",
         message,
         role=name,
         subject=daemon,

@@ -125,7 +125,10 @@ def _begin(role: RoleRound, update: Update) -> None:
     check.entries = {
         role.entry(name, update.target): tuple(written_volumes(role, update.target, name)) for name in daemons
     }
-    check.job_volumes = tuple(sorted(job_volumes))
+    # A rollback makes no difference to a volume that only unchanged daemons mount, such as one with static files.
+    replaced = (state.slots[slot].daemons[name] for slot in state.slots for name in role.changed_daemons(slot))
+    mounted = {name for setup in replaced for name in binding_volumes(role, setup)}
+    check.job_volumes = tuple(sorted(job_volumes & mounted))
     state.data_check = check
     request_observation(role, is_baseline=True)
 
