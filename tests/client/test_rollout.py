@@ -387,3 +387,16 @@ def test_a_rollback_is_not_awaited_if_the_old_release_cannot_start_either():
 def test_a_first_release_that_has_exited_for_good_is_explained_with_its_output():
     trouble = observe(Rollout({"shop": "v2"}, 0), 1, READY | {"given_up": {"web": "exited with status 1"}})[-1]
     assert (trouble.cause, trouble.processes, trouble.is_final) == ("`web` exited with status 1", ["web"], True)
+
+
+@pytest.mark.parametrize(("database", "gives_up"), [("ready", True), ("starting", False)])
+def test_a_rollback_whose_old_release_keeps_crashing_fails_with_the_restore_as_a_way_out(database, gives_up):
+    rollout, role = Rollout({"shop": "v1"}, 0), {"version": "v1", "update": UPDATE | {"direction": "backward"}}
+    looping = msgspec.structs.replace(instance("web-a", "v1", "failing", restarts=5), crash_loop=True)
+    instances = [looping, instance("db-a", "v1", database)]
+    events = [event for now in (1, 10, 20) for event in observe(rollout, now, role, instances)]
+    troubles = [event for event in events if isinstance(event, Trouble)]
+    assert len(troubles) == gives_up
+    for trouble in troubles:
+        assert (trouble.cause, trouble.processes) == ("v1 does not come up again: web keeps crashing", ["web-a"])
+        assert trouble.is_final and trouble.remedy.endswith("`manor backup restore shop --before v2`.")

@@ -350,7 +350,7 @@ def test_the_alert_comes_when_requests_begin_to_fail():
     shop = kept_release(MIGRATING)
     shop.run(47)
     assert not shop.role.update.overdue and shop.play.schedule["network"]["services"]["shop/web"]["pause"]
-    shop.run(4)
+    shop.run(7)
     assert shop.role.update.overdue == "web"
 
 
@@ -718,3 +718,18 @@ def test_only_files_that_a_replaced_service_can_read_are_compared():
     shop = Shop(first)
     shop.deploy_web()
     assert shop.play.schedule["network"]["data_requests"]["shop"]["job_volumes"] == ["uploads"]
+
+
+@pytest.mark.parametrize(("order", "alerts"), [("start-first", False), ("stop-first", True)])
+def test_a_migration_without_a_volume_is_announced_and_alerts_only_if_requests_fail(order, alerts):
+    first = copy.deepcopy(STATELESS_WEB)
+    first["role"]["daemons"]["web"]["update-order"] = order
+    shop = Shop(first)
+    shop.reported["web.v2"] = HANGING
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data = MIGRATING
+    shop.run(25)
+    assert (shop.role.update.kept_because, bool(shop.role.update.overdue)) == ("db is migrating", False)
+    shop.run(10)
+    assert bool(shop.role.update.overdue) == alerts

@@ -17,7 +17,7 @@ from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
-from manor.model.updates.ways_out import describe_ways_out
+from manor.model.updates.ways_out import describe_failed_return, describe_ways_out
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.
 FIRST_RELEASE_WITHIN_S: Final = 180.0
@@ -129,11 +129,16 @@ class _Project:
         yield from rows
         is_retried = role.update is None and role.version == self.version
         failed_jobs = self._services.failed_jobs(role)
-        yield from self._obstacles.find_new(role, problems, failed_jobs, seen.now, is_retried=is_retried)
+        serving = {instance.daemon for instance in self._instances if instance.state == "ready"}
+        yield from self._obstacles.find_new(
+            role, problems, failed_jobs, seen.now, is_retried=is_retried, serving=serving
+        )
         if state.done:
             self.result = state.text
         elif unmanaged and seen.now - self._progressed_at >= REPORTED_WITHIN_S:
             yield self._describe_blockade(unmanaged)
+        elif (trouble := self._find_failed_return(role, seen.now)) is not None:
+            yield trouble
         else:
             is_explained = self._services.is_waiting and not unmanaged
             after_s = _BESIDE_SERVICES_AFTER_S if is_explained else WAIT_SHOWN_AFTER_S
@@ -249,6 +254,20 @@ class _Project:
         remedy = f"First {unmanaged_remedy(unmanaged)}. The cluster then goes on by itself. {command} follows it."
         return Trouble(self.name, cause, remedy=remedy, is_final=True)
 
+    def _find_failed_return(self, role: RoleInfo, now: float) -> Trouble | None:
+        """Give up on a version that keeps crashing while an update is undone. The scheduler would try for ever."""
+        update = role.update
+        own = [instance for instance in self._instances if instance.version == self.version]
+        looping = {instance.process: instance.daemon for instance in own if instance.crash_loop}
+        if update is None or update.phase is not Phase.REVERTING or not looping:
+            return None
+        is_starting = any(instance.state == "starting" for instance in own)
+        if is_starting or now - self.active_at < _EXPLAINED_AFTER_S:
+            return None
+        cause = f"{self.version} does not come up again: {', '.join(sorted({*looping.values()}))} keeps crashing"
+        remedy = f"The cluster keeps trying. {describe_failed_return(self.name, update)}"
+        return Trouble(self.name, cause, sorted(looping), remedy, is_final=True)
+
     def describe_stall(self, seen: Observation) -> Trouble:
         role = seen.roles.get(self.name) or RoleInfo()
         unready = [problem for problem in seen.problems if problem.kind in (Kind.CRASH_LOOP, Kind.NOT_READY)]
@@ -316,7 +335,14 @@ class _Obstacles(msgspec.Struct):
     _explained: set[tuple[str, str | None]] = set()
 
     def find_new(
-        self, role: RoleInfo, problems: Sequence[Problem], failed_jobs: Sequence[str], now: float, *, is_retried: bool
+        self,
+        role: RoleInfo,
+        problems: Sequence[Problem],
+        failed_jobs: Sequence[str],
+        now: float,
+        *,
+        is_retried: bool,
+        serving: Collection[str],
     ) -> Iterator[Trouble]:
         name = self.project
         found: dict[tuple[str, str | None], Trouble] = {}
@@ -325,7 +351,9 @@ class _Obstacles(msgspec.Struct):
         update = role.update
         if update is not None and update.kept_because and update.unready and not update.overdue:
             cause = f"{update.unready} is not ready, and is not being rolled back, because {update.kept_because}"
-            remedy = f"Requests to it may soon fail. `manor rollback -p {name}` returns to {update.from_} now."
+            remedy = f"`manor rollback -p {name}` returns to {update.from_} now."
+            if update.unready not in serving:
+                remedy = f"Requests to it may soon fail. {remedy}"
             if update.awaits_fix:
                 remedy += " If that cannot use the data, deploy a fix instead."
             entry = update.unready_entry or update.unready

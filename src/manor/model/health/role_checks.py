@@ -12,7 +12,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
-from manor.model.updates.ways_out import describe_ways_out
+from manor.model.updates.ways_out import describe_failed_return, describe_ways_out
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
@@ -334,12 +334,17 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
     update = role.update
     state = snapshot.scheduled.partial_state_of(name)
     stored = state.update
+    remedy = f"Remove the obstacle and let the update continue{', or roll back' if can_roll_back(role) else ''}."
     if update is None:
         # Without instances, a first version waits for its migration or for another role.
         since = state.version_ts or None
         if not role.waits_for or role.wanted or since is None or snapshot.now - since < STUCK_AFTER_MS:
             return
         message = f"{role.version} has not started: it waits for {role.waits_for}"
+    elif update.phase is Phase.REVERTING and (looping := _find_loops(snapshot, name, update.from_)):
+        since = None if stored is None else stored.goal_ts
+        message = f"the rollback to {update.from_} does not end: {', '.join(looping)} keeps crashing"
+        remedy = describe_failed_return(name, update)
     elif update.is_paused_by_failure:
         since = None if stored is None else stored.paused_ts
         message = f"the update to {update.to} was paused: {update.reason}"
@@ -357,9 +362,14 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
         message,
         role=name,
         since=since,
-        remedy=f"Remove the obstacle and let the update continue{', or roll back' if can_roll_back(role) else ''}.",
+        remedy=remedy,
         command=_explain_command(snapshot, name),
     )
+
+
+def _find_loops(snapshot: HealthSnapshot, name: str, version: str) -> list[str]:
+    own = (instance for instance in snapshot.instances if (instance.role, instance.version) == (name, version))
+    return sorted({instance.daemon for instance in own if instance.crash_loop})
 
 
 def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:
@@ -369,7 +379,7 @@ def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Pr
     instances = [instance for instance in snapshot.instances if (instance.role, instance.daemon) == (name, daemon)]
     unready = [instance for instance in instances if instance.state != "ready"]
     reason = f", because {update.kept_because}" if update.kept_because else ""
-    fault = role.given_up.get(daemon)
+    fault = role.given_up.get(daemon) if update.awaits_fix else None
     if fault is None:
         message = f"{daemon} is still not ready, and {update.to} will not roll back by itself{reason}"
         message += _first_error(unready)

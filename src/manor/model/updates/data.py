@@ -45,7 +45,7 @@ def survey_served(role: RoleRound, fallback: Fallback, obstacle: str | None = No
     """Return the state of the data for a rollback after the release has served. `obstacle` rules one out."""
     check = role.state.data_check or DataCheck()
     if obstacle is not None:
-        return DataState(Data.ON_OTHER_VOLUME, obstacle)
+        return DataState(Data.BLOCKED, obstacle)
     if check.latest.work and not check.latest.only_start_period:
         return DataState(Data.WORKING, check.latest.work)
     if fallback.risk is None and find_data_sign(role) is None:
@@ -67,7 +67,7 @@ def survey_start(role: RoleRound, update: Update, faults: Sequence[Fault], obsta
     if work is not None:
         return work
     if obstacle is not None:
-        return DataState(Data.ON_OTHER_VOLUME, obstacle)
+        return DataState(Data.BLOCKED, obstacle)
     if is_empty or role.incoming_version is None:
         return DataState(Data.UNKNOWN)
     for start in hopeful:

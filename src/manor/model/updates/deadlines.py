@@ -6,14 +6,14 @@ from typing import Final
 
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import MAX_WAIT_S
-from manor.model.role_state import Predecessor
+from manor.model.role_state import Predecessor, Update
 from manor.model.rules.pacing import stops_first, writable_volumes
 from manor.model.rules.role import RoleRound
 
 # Requests wait this much longer than `max-wait`, for a busy node to observe the data and to receive the decision.
 DECISION_S: Final = 20
 
-# A start that requests wait for is looked into this long before its deadline, so that the user is told in time.
+# A slow start is looked into this long before `max-wait` ends, so that the user is told in time.
 NOTICE_MS: Final = 10_000
 
 _START_MARGIN_MS: Final = 5_000
@@ -46,11 +46,15 @@ def start_limit_ms(role: RoleRound, daemon: str, *, is_suspect: bool = False) ->
     if not is_awaited(role, daemon):
         return up_timeout_ms(role)
     assert update is not None
-    # A shorter `max-wait` than the default does not shorten a start.
-    limit_ms = 1000 * min(max(MAX_WAIT_S, role.release_in(update.target).max_wait_s), MAX_WAIT_S_MAX - DECISION_S)
+    limit_ms = max_wait_ms(role, update)
     # A service that always needs longer could otherwise never be deployed.
     is_slow = predecessor.start_ms > limit_ms and not predecessor.passed_first_check
     return min(up_timeout_ms(role), usual_ms if is_slow else limit_ms)
+
+
+def max_wait_ms(role: RoleRound, update: Update) -> int:
+    """Return how long requests wait. A shorter setting than the default does not shorten a start."""
+    return 1000 * min(max(MAX_WAIT_S, role.release_in(update.target).max_wait_s), MAX_WAIT_S_MAX - DECISION_S)
 
 
 def is_awaited(role: RoleRound, daemon: str) -> bool:

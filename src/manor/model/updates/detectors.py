@@ -9,7 +9,7 @@ from manor.model.reports import Instance
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports
-from manor.model.updates.deadlines import NOTICE_MS, deadline, is_awaited, start_limit_ms, up_timeout_ms
+from manor.model.updates.deadlines import NOTICE_MS, deadline, is_awaited, max_wait_ms, start_limit_ms, up_timeout_ms
 from manor.model.updates.early_exits import find_early_exits, note_excused_starts
 from manor.model.updates.failing_checks import find_failing_checks, note_unready
 from manor.model.updates.faults import Fault, FaultKind
@@ -88,14 +88,24 @@ def find_reported_failures(role: RoleRound, slot: str) -> Iterator[Fault]:
 
 
 def _find_late_starts(role: RoleRound, update: Update) -> Iterator[Fault]:
-    for daemon, host, instance in find_starts(role, update):
+    for start in find_starts(role, update):
+        daemon, host, instance = start
         limit_ms = start_limit_ms(role, daemon)
-        has_clients = is_awaited(role, daemon)
-        noticed_at = instance.since + limit_ms - (NOTICE_MS if has_clients else 0)
+        noticed_at = instance.since + min(limit_ms, _notice_ms(role, update, start))
         role.wake(noticed_at)
         if role.now >= noticed_at:
             error = f": {instance.error}" if instance.error else ""
-            setting = "x-manor.update.max-wait" if has_clients else "healthcheck.start_period"
+            setting = "x-manor.update.max-wait" if is_awaited(role, daemon) else "healthcheck.start_period"
             remedy = f"if it only needs longer, raise `{setting}`"
             text = f"on {host} was not ready within {limit_ms // 1000} s{error}; {remedy}"
             yield Fault(FaultKind.LATE, daemon, text, deadline(role, instance.since, limit_ms))
+
+
+def _notice_ms(role: RoleRound, update: Update, start: Start) -> int:
+    """Return when a slow start is worth telling the user of: before requests fail, or once it is seen to migrate."""
+    check = role.state.data_check
+    has_worked = check is not None and check.worked_ts >= start.instance.since
+    has_clients = start.daemon in update.predecessors and role.is_down(start.daemon)
+    if role.incoming_version is None or update.rollback or not (has_worked or has_clients):
+        return up_timeout_ms(role)
+    return max_wait_ms(role, update) - NOTICE_MS

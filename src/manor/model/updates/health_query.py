@@ -5,7 +5,7 @@ shortened until they no longer reach back to the previous owner of the name: a r
 The default query also ignores what preceded the update, because a node that was away may have run that owner since.
 A role's own query does not, because a shorter range changes the value of `rate`.
 
-A watch (`watch.py`) extends this check: it compares the release with the old one, and lasts beyond the update.
+A watch extends this check: it compares the release with the old one, and lasts beyond the update.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from manor.model.updates.waits import Wait, WaitKind
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
-RETIRED_WITHIN_MS: Final = 3_000  # until the last failure of a dropped entry has been sampled
+RETIRED_WITHIN_MS: Final = 3_000  # until the last request or failure of a stopped instance is in the metrics
 WINDOW_MS_MIN: Final = 4_000  # two of cantal's samples
 _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?:[0-9]+(?:ms|[smhdw]))+)")
 

@@ -50,6 +50,14 @@ def is_replaceable(update: Update) -> bool:
     return state_of(update) in (UpdateState.KEPT, UpdateState.GIVEN_UP)
 
 
+def enter_state(update: Update, state: UpdateState, subject: str, reason: str | None = None, fault: str = "") -> None:
+    """Store one of the four states of an update with a fault. `reason` says why it is not rolled back."""
+    update.unready = subject
+    update.kept_because = reason
+    update.awaits_data = state in (UpdateState.DECIDING, UpdateState.WAITING)
+    update.given_up = fault if state is UpdateState.GIVEN_UP else None
+
+
 def clear_fault(update: Update) -> None:
     """Return to STARTING, as far as these fields go."""
     update.unready = update.kept_because = update.given_up = update.awaited_observation = None

@@ -24,7 +24,7 @@ from manor.model.updates.decision import Action, Data, Stage, decide
 from manor.model.updates.detectors import find_starts
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.settings import find_setting
-from manor.model.updates.states import clear_fault, is_replaceable
+from manor.model.updates.states import UpdateState, clear_fault, enter_state, is_replaceable
 from manor.verwalter.scheduler.roles import rollback
 from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, confirm_by_observation, observe_regularly
 
@@ -43,7 +43,7 @@ def judge_update(role: RoleRound, update: Update, faults: Sequence[Fault]) -> No
     setting = find_setting(role, role.state.slots[update.target].version)
     if fault.kind is FaultKind.LONG_PAUSE or update.phase is Phase.MIGRATING:
         setting = setting._replace(pauses=False)
-    data = _survey(role, update, faults)
+    data = survey_start(role, update, faults, rollback.volume_obstacle(role, role.state.version))
     action = decide(stage, data.kind, setting)
     if action in (Action.ROLL_BACK, Action.PAUSE) and role.now < fault.due_ts:
         clear_fault(update)
@@ -52,9 +52,7 @@ def judge_update(role: RoleRound, update: Update, faults: Sequence[Fault]) -> No
     if action is Action.WAIT:
         update.awaited_observation = None
     elif stage is not Stage.STARTED_EMPTY and not confirm_by_observation(role, update):
-        update.unready = _find_culprit(role, update, fault)
-        update.kept_because = None
-        update.awaits_data = True
+        enter_state(update, UpdateState.DECIDING, _find_culprit(role, update, fault))
         return
     if action in (Action.WAIT, Action.KEEP):
         _keep(role, update, fault, faults, data)
@@ -73,10 +71,6 @@ def pause_limit_s(role: RoleRound, daemon: str, max_wait_s: int) -> int:
     if is_replaceable(update) or not role.placed(daemon, update.target):
         return max_wait_s
     return min(max_wait_s + DECISION_S, MAX_WAIT_S_MAX)
-
-
-def _survey(role: RoleRound, update: Update, faults: Sequence[Fault]) -> DataState:
-    return survey_start(role, update, faults, rollback.volume_obstacle(role, role.state.version))
 
 
 def _observe_slow_starts(role: RoleRound, update: Update) -> None:
@@ -115,23 +109,26 @@ def _find_culprit(role: RoleRound, update: Update, fault: Fault) -> str:
 
 
 def _keep(role: RoleRound, update: Update, fault: Fault, faults: Sequence[Fault], data: DataState) -> None:
-    """Record that the update is WAITING, KEPT or GIVEN_UP, and whether that calls for an alert."""
+    """Record why the update stays and whether that calls for an alert, and go on observing the data."""
     daemon = data.daemon or _find_culprit(role, update, fault)
     since = min((start.instance.since for start in find_starts(role, update) if start.daemon == daemon), default=None)
     has_failed = any(other.subject == daemon and other.kind is not FaultKind.LATE for other in faults)
     is_out_of_time = since is None or role.now >= deadline(role, since, up_timeout_ms(role))
-    is_changed = data.kind is Data.CHANGED
-    is_working = data.kind is Data.WORKING
-    update.unready = daemon
-    update.kept_because = data.reason
-    update.given_up = None
-    # A command goes on waiting for a late start whose work would not be seen.
-    if not is_working and (has_failed or (is_changed and is_out_of_time)):
-        update.given_up = fault.text if fault.subject == daemon else f"is not ready: {fault}"
-    is_stuck = has_failed or (is_out_of_time and daemon not in role.state.databases)
-    update.awaits_data = is_working or not (is_changed or is_stuck)
-    update.is_overdue = update.given_up is not None or (since is not None and _is_overdue(role, update, daemon, since))
-    rest_ms = 0 if is_working and role.now < fault.due_ts else int((role.now - update.started_ts) * _REST_SHARE)
+    if data.kind is Data.WORKING:
+        state = UpdateState.WAITING
+    elif data.kind is Data.CHANGED:
+        state = UpdateState.GIVEN_UP if has_failed or is_out_of_time else UpdateState.KEPT
+    elif has_failed:
+        state = UpdateState.GIVEN_UP
+    else:
+        # Its work would not be seen, so a command goes on waiting. A database may load its files for hours.
+        state = UpdateState.KEPT if is_out_of_time and daemon not in role.state.databases else UpdateState.WAITING
+    enter_state(update, state, daemon, data.reason, fault.text if fault.subject == daemon else f"is not ready: {fault}")
+    update.is_overdue = state is UpdateState.GIVEN_UP or (
+        since is not None and _is_overdue(role, update, daemon, since)
+    )
+    is_deadline_open = data.kind is Data.WORKING and role.now < fault.due_ts
+    rest_ms = 0 if is_deadline_open else int((role.now - update.started_ts) * _REST_SHARE)
     observe_regularly(role, max(FRESH_MS, rest_ms))
 
 
@@ -146,7 +143,7 @@ def _is_overdue(role: RoleRound, update: Update, daemon: str, since: int) -> boo
 
 def _explain_pause(role: RoleRound, update: Update, fault: Fault, data: DataState) -> str:
     why = f"{fault}{rollback.describe_dead_volumes(role)}"
-    if data.kind is not Data.ON_OTHER_VOLUME:
+    if data.kind is not Data.BLOCKED:
         return why
     version = f" {role.state.slots[update.source].version}" if update.rollback else ""
     choices = f"`manor rollback -p {role.name}{version}` rolls back anyway; or deploy a fix, which keeps the new data"

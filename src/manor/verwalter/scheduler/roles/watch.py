@@ -16,6 +16,7 @@ from manor.model.role_state import Baseline, Fallback, Update, Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
 from manor.model.updates.data import find_data_sign
+from manor.model.updates.health_query import RETIRED_WITHIN_MS
 from manor.model.updates.settings import watch_settings
 from manor.model.verdict import OLD_REQUESTS_MIN, Verdict, is_doubtful
 from manor.verwalter.scheduler.roles import slots
@@ -26,7 +27,6 @@ from manor.verwalter.scheduler.roles.watch_pauses import down_daemons, interrupt
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS
 
 _BASELINE_MS: Final = 1_800_000
-_DRAINED_WITHIN_MS: Final = 3_000
 
 
 def follow_updates(role: RoleRound, roles: Iterable[RoleRound]) -> None:
@@ -57,7 +57,7 @@ def _begin(role: RoleRound, update: Update, roles: Iterable[RoleRound]) -> None:
     settings = watch_settings(role, version)
     if settings is None or state.unproven:
         return
-    settled_ts = max(state.version_ts, state.retired_ts or 0) + _DRAINED_WITHIN_MS
+    settled_ts = max(state.version_ts, state.retired_ts or 0) + RETIRED_WITHIN_MS
     since_ts = min(max(settled_ts, update.started_ts - _BASELINE_MS), update.started_ts - SAMPLE_MS)
     changed = role.changed_daemons(update.target)
     watch = Watch(

@@ -10,10 +10,10 @@ from manor.model.role_state import Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
 from manor.model.updates.excuses import find_outages
+from manor.model.updates.health_query import RETIRED_WITHIN_MS
 from manor.verwalter.scheduler.roles.watch_queries import SAMPLE_MS, watched_slot
 
 _RECOVERY_MS: Final = 15_000  # for clients to reconnect to what was down
-_COUNTED_WITHIN_MS: Final = 3_000  # until the last refused request is in the metrics
 
 
 def reachable_roles(role: RoleRound, roles: Iterable[RoleRound]) -> list[RoleRound]:
@@ -66,7 +66,7 @@ def pause_or_resume(role: RoleRound, watch: Watch, roles: Sequence[RoleRound], d
         watch.excused = sorted({*watch.excused, *dependents})
     if cause := next(_downtime_causes(role, watch, down), None):
         watch.requests_ts = None
-        watch.settle_ms = max(watch.settle_ms, _COUNTED_WITHIN_MS)
+        watch.settle_ms = max(watch.settle_ms, RETIRED_WITHIN_MS)
     elif watch.requests_ts is None and _gets_requests(role):
         watch.requests_ts = role.now + watch.settle_ms
         watch.settle_ms = 0
