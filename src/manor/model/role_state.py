@@ -470,6 +470,11 @@ class RoleState(_State, kw_only=True):
         """Return the phase of the update, if there is one."""
         return None if self.update is None else self.update.phase
 
+    @property
+    def never_came_up(self) -> bool:
+        """Whether the current version is a kept one that was forced in, only so that another could follow it."""
+        return self.version in self.failed and bool(self.failed[self.version].daemon)
+
     def used_stores(self) -> dict[str, list[Store]]:
         """Return what each daemon's servers were last seen to use, on whichever node."""
         return {daemon: list(chain(*by_node.values())) for daemon, by_node in self.stores.items()}

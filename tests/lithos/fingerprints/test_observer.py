@@ -269,6 +269,17 @@ def test_uploads_to_the_old_release_are_no_work_of_the_new_one(migrating):
     assert not migrating.observe().work
 
 
+@pytest.mark.parametrize(
+    ("name", "counts"), [("site.css", False), ("site.js.br", False), ("staticfiles.json", False), ("shop.json", True)]
+)
+def test_assets_that_an_entrypoint_collects_are_no_migration(update, name, counts):
+    (update.volume / name).write_text("old")
+    update.observe()
+    update.start_successor()
+    (update.volume / name).write_text("newer")
+    assert bool(update.observe().rewritten) == counts
+
+
 def test_new_files_logs_and_modes_are_work_but_no_migration(update):
     assert not update.observe().work
     update.start_successor()

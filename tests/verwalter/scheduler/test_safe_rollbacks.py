@@ -733,3 +733,32 @@ def test_a_migration_without_a_volume_is_announced_and_alerts_only_if_requests_f
     assert (shop.role.update.kept_because, bool(shop.role.update.overdue)) == ("db is migrating", False)
     shop.run(10)
     assert bool(shop.role.update.overdue) == alerts
+
+
+@pytest.mark.parametrize("way_out", ["fix", "rollback", "rollback and restore"])
+def test_a_fix_that_crashes_too_is_kept_and_every_way_out_still_works(way_out):
+    shop = Shop()
+    shop.reported |= {"web.v2": CRASHED, "web.v3": CRASHED}
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(10)
+    shop.deploy_web("v3")
+    shop.run(20)
+    events = Rollout({"shop": "v3"}, 0).observe(Observation(0, {"shop": shop.role}))
+    [trouble] = [event for event in events if isinstance(event, Trouble)]
+    assert trouble.is_final and "because v2 never became ready either" in trouble.remedy
+    assert "`manor rollback -p shop` starts v1 on" in trouble.remedy
+    if way_out == "fix":
+        shop.deploy_web("v4")
+    else:
+        shop.act("rollback", version="v1")
+    if way_out == "rollback and restore":
+        working, shop.reported["web.v1"] = shop.reported["web.v1"], {"state": "failed"}
+        shop.run(20)
+        assert shop.role.given_up and "web.v1" in images(shop.play)
+        shop.reported["web.v1"] = working
+    assert not any("web.v2" in images(shop.play) for _ in shop.play.rounds(0.5))
+    version = "v4" if way_out == "fix" else "v1"
+    assert (shop.state.version, shop.state.update, f"web.{version}" in images(shop.play)) == (version, None, True)
+    assert shop.role.rollback_to == ("v1" if way_out == "fix" else None)

@@ -17,7 +17,7 @@ from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
-from manor.model.updates.ways_out import describe_failed_return, describe_ways_out
+from manor.model.updates.ways_out import describe_ways_out
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.
 FIRST_RELEASE_WITHIN_S: Final = 180.0
@@ -265,7 +265,7 @@ class _Project:
         if is_starting or now - self.active_at < _EXPLAINED_AFTER_S:
             return None
         cause = f"{self.version} does not come up again: {', '.join(sorted({*looping.values()}))} keeps crashing"
-        remedy = f"The cluster keeps trying. {describe_failed_return(self.name, update)}"
+        remedy = f"The cluster keeps trying. {describe_ways_out(self.name, role)}"
         return Trouble(self.name, cause, sorted(looping), remedy, is_final=True)
 
     def describe_stall(self, seen: Observation) -> Trouble:
@@ -296,7 +296,7 @@ class _Project:
             outcome += f" What {', '.join(migrations)} did to the data is not undone."
         remedy = f"{outcome} {self._advise()}"
         if (update := role.update) is not None and update.to == self.version and update.awaits_fix:
-            remedy = f"{outcome}\n{describe_ways_out(self.name, update)}"
+            remedy = f"{outcome}\n{describe_ways_out(self.name, role)}"
         if failed is not None and failed.dead_nodes:
             remedy = f"{outcome} Start {name_nodes(failed.dead_nodes)} and try again; `manor status` has alternatives."
         entries = (failed and failed.entries) or [(role.update and role.update.unready_entry) or ""]
@@ -351,7 +351,7 @@ class _Obstacles(msgspec.Struct):
         update = role.update
         if update is not None and update.kept_because and update.unready and not update.overdue:
             cause = f"{update.unready} is not ready, and is not being rolled back, because {update.kept_because}"
-            remedy = f"`manor rollback -p {name}` returns to {update.from_} now."
+            remedy = f"`manor rollback -p {name}` returns to {role.rollback_to or update.from_} now."
             if update.unready not in serving:
                 remedy = f"Requests to it may soon fail. {remedy}"
             if update.awaits_fix:

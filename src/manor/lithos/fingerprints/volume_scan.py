@@ -28,6 +28,11 @@ _READ_WRITE: Final = 0o600  # the mode of such a descriptor's link in /proc
 _SQLITE_COMPANIONS: Final = ("-wal", "-shm", "-journal")
 # Every start rewrites these, and they hold no data.
 _BOOKKEEPING: Final = (".log", ".pid", ".lock", ".pyc", "-shm")
+# Entrypoints copy these out of the image, as Django's `collectstatic` does, and the old release will copy its own.
+_ASSETS: Final = (
+    "staticfiles.json",
+    *(kind + packing for kind in (".css", ".js", ".mjs", ".map") for packing in ("", ".gz", ".br")),
+)
 
 Listing = dict[bytes, int]  # path -> a hash of the file's size and modification time
 
@@ -125,7 +130,7 @@ def _add_file(scan: VolumeScan, top: int, path: str, status: os.stat_result) -> 
         scan.sqlite.append(path)
     elif looks_like_database(path, header):
         scan.other_store = path
-    else:
+    elif not path.endswith(_ASSETS):
         scan.files[os.fsencode(path)] = hash((status.st_size, status.st_mtime_ns))
 
 

@@ -12,7 +12,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
-from manor.model.updates.ways_out import describe_failed_return, describe_ways_out
+from manor.model.updates.ways_out import describe_ways_out
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
@@ -344,7 +344,7 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
     elif update.phase is Phase.REVERTING and (looping := _find_loops(snapshot, name, update.from_)):
         since = None if stored is None else stored.goal_ts
         message = f"the rollback to {update.from_} does not end: {', '.join(looping)} keeps crashing"
-        remedy = describe_failed_return(name, update)
+        remedy = describe_ways_out(name, role)
     elif update.is_paused_by_failure:
         since = None if stored is None else stored.paused_ts
         message = f"the update to {update.to} was paused: {update.reason}"
@@ -387,7 +387,7 @@ def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Pr
         remedy = f"If its output shows an import or a data upgrade, wait. If not, {way_out}."
     else:
         message = f"{daemon} {fault}; {update.to} is not rolled back{reason}"
-        remedy = describe_ways_out(name, update)
+        remedy = describe_ways_out(name, role)
     # No request fails while old instances serve beside a migration.
     is_harmless = bool(update.kept_because) and not update.awaits_fix and len(unready) < len(instances)
     yield snapshot.problem(

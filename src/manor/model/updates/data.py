@@ -66,6 +66,8 @@ def survey_start(role: RoleRound, update: Update, faults: Sequence[Fault], obsta
         work = _find_observed_work(role, starts, hopeful, has_failed=bool(failed))
     if work is not None:
         return work
+    if role.state.never_came_up and not is_empty:
+        return DataState(Data.NO_WAY_BACK, f"{role.state.version} never became ready either")
     if obstacle is not None:
         return DataState(Data.BLOCKED, obstacle)
     if is_empty or role.incoming_version is None:

@@ -21,6 +21,7 @@ class Data(Enum):
     """What is known of the project's data. The first that applies counts."""
 
     WORKING = auto()  # a migration is making progress
+    NO_WAY_BACK = auto()  # the old release is a kept one that never became ready either
     BLOCKED = auto()  # a rollback would take a volume away from a service, or its target is gone
     UNSEEN_START = auto()  # a new instance is still starting on a volume, and work on the data would not be seen
     CHANGED = auto()
@@ -50,6 +51,8 @@ def decide(stage: Stage, data: Data, setting: Setting) -> Action:
     is_forced = setting.watch == "rollback"
     if data is Data.WORKING or (data is Data.UNSEEN_START and not is_forced):
         return Action.WAIT
+    if data is Data.NO_WAY_BACK:
+        return Action.KEEP
     if data is Data.BLOCKED:
         return Action.PAUSE
     if data is Data.CHANGED and stage is Stage.OLD_STOPPED and not is_forced:
@@ -59,7 +62,7 @@ def decide(stage: Stage, data: Data, setting: Setting) -> Action:
 
 
 def _decide_after_serving(data: Data, setting: Setting) -> Action:
-    if data is Data.BLOCKED or setting.watch in ("alert", "off"):
+    if data in (Data.NO_WAY_BACK, Data.BLOCKED) or setting.watch in ("alert", "off"):
         return Action.KEEP
     if setting.watch == "rollback":
         return Action.WAIT if data is Data.WORKING else Action.ROLL_BACK

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-from manor.model.responses import Update
+from manor.model.responses import Phase, RoleInfo
 
 
-def describe_ways_out(project: str, update: Update) -> str:
-    """Return the three choices. The rollback precedes the restore, or the new release would migrate again."""
+def describe_ways_out(project: str, role: RoleInfo) -> str:
+    """Return the choices for an update that is kept, or whose undoing does not end.
+
+    The rollback precedes the restore, or the new release would migrate again.
+    """
+    update = role.update
+    assert update is not None
+    old = role.rollback_to or update.from_
+    restore = f"`manor backup restore {project} --before {update.to}`"
+    if old != update.from_:  # a fix has failed too
+        restore = f"`manor backup restore {project} --before VERSION`, with the release that migrated"
+    if update.rollback or update.phase is Phase.REVERTING:
+        return f"If {old} cannot use the data as it is, deploy a fix, or run {restore}."
     return (
-        f"Deploy a fix, which keeps the data. Or `manor rollback -p {project}` starts {update.from_} on the data as it"
-        f" is; if it cannot use that, go on with `manor backup restore {project} --before {update.to}`."
-    )
-
-
-def describe_failed_return(project: str, update: Update) -> str:
-    """Return the choices if the old release keeps crashing while an update is undone."""
-    return (
-        f"If {update.from_} cannot use the data that {update.to} has left, deploy a fix,"
-        f" or run `manor backup restore {project} --before {update.to}`."
+        f"Deploy a fix, which keeps the data. Or `manor rollback -p {project}` starts {old} on the data as it is;"
+        f" if it cannot use that, go on with {restore}."
     )

@@ -116,7 +116,7 @@ def _keep(role: RoleRound, update: Update, fault: Fault, faults: Sequence[Fault]
     is_out_of_time = since is None or role.now >= deadline(role, since, up_timeout_ms(role))
     if data.kind is Data.WORKING:
         state = UpdateState.WAITING
-    elif data.kind is Data.CHANGED:
+    elif data.kind in (Data.CHANGED, Data.NO_WAY_BACK):
         state = UpdateState.GIVEN_UP if has_failed or is_out_of_time else UpdateState.KEPT
     elif has_failed:
         state = UpdateState.GIVEN_UP

@@ -97,10 +97,7 @@ def _supersede_failed_update(role: RoleRound, version: str) -> None:
         return
     if is_replaceable(state.update):
         if version_key(version) > version_key(incoming):
-            slots.keep_serving_instances(role, state.update)
-            _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
-            # It has never come up, so no rollback may lead to it.
-            slots.reject(role, incoming, Failure(ts=role.now, reason=f"replaced by {version}", manual=True))
+            slots.force_kept_update(role, state.update, f"replaced by {version}")
     elif state.update.is_paused_by_failure and rollback.volume_obstacle(role, state.version) is not None:
         _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
 

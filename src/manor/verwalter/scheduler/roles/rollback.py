@@ -7,6 +7,7 @@ linked by `with` roll back together. The history of versions is kept by `slots.p
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from manor.model.responses import Phase
 from manor.model.role_state import Failure
@@ -18,13 +19,15 @@ from manor.verwalter.scheduler.roles import jobs, slots
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import hazards_of_change, hazards_of_revert
 
+_BY_OPERATOR: Final = "rolled back by an operator"
+
 
 def rollback_target(role: RoleRound) -> str | None:
     """Return the version that a rollback would lead to now."""
     state, update = role.state, role.state.update
-    if update is not None and not update.rollback:
+    if update is not None and not update.rollback and not state.never_came_up:
         return state.slots[update.source].version
-    if update is not None and update.phase is not Phase.SWITCHED:
+    if update is not None and update.rollback and update.phase is not Phase.SWITCHED:
         return state.slots[update.growing].version
     broken = {version for version, failure in state.failed.items() if failure.is_own_fault}
     return next(
@@ -34,6 +37,8 @@ def rollback_target(role: RoleRound) -> str | None:
 
 def roll_back(role: RoleRound) -> None:
     """Roll back at an operator's request. Repeating it while it is under way changes nothing."""
+    if role.state.update is not None and not role.state.update.rollback and role.state.never_came_up:
+        slots.force_kept_update(role, role.state.update, _BY_OPERATOR)
     update = role.state.update
     if update is not None and not (update.rollback and update.phase is Phase.SWITCHED):
         if update.phase is not Phase.REVERTING and not update.rollback:
@@ -73,9 +78,10 @@ def _return_to(role: RoleRound, version: str, failure: Failure | None = None) ->
     if (update := role.state.update) is not None:
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
         update.rollback, update.step = True, len(role.declaration.steps)
-        by_operator = Failure(ts=role.now, reason="rolled back by an operator", manual=True)
+        by_operator = Failure(ts=role.now, reason=_BY_OPERATOR, manual=True)
         # Now rather than at the end, which an outdated leader may reach.
-        slots.reject(role, role.state.version, failure or by_operator)
+        if not role.state.never_came_up:
+            slots.reject(role, role.state.version, failure or by_operator)
 
 
 def undo_update(role: RoleRound, why: str, entries: Sequence[str]) -> None:
@@ -160,7 +166,7 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
         cannot_start = any_cannot_start(role, update.target)
         failure = Failure(
             ts=role.now,
-            reason=why or "rolled back by an operator",
+            reason=why or _BY_OPERATOR,
             entries=list(entries),
             manual=not why,
             cannot_start=cannot_start,

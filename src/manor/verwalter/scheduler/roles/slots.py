@@ -84,11 +84,22 @@ def finish(role: RoleRound, slot: str) -> None:
     _drop_other(role)
 
 
-def keep_serving_instances(role: RoleRound, update: Update) -> None:
-    """Move the old instances of the daemons whose new ones are not ready into the target slot, in place of those.
+def force_kept_update(role: RoleRound, update: Update, reason: str) -> None:
+    """End an update on its target, which has not come up, so that another can follow without starting the old code.
 
-    They then serve until a fix replaces them, although the update is forced to its end.
+    No rollback may lead to that target.
     """
+    state = role.state
+    version = state.slots[update.target].version
+    _keep_serving_instances(role, update)
+    placed = [daemon for daemon in state.slots[update.target].daemons if any(state.place.get(daemon, {}).values())]
+    down = [daemon for daemon in placed if role.is_down(daemon)]
+    replace(role, update.target, version)
+    reject(role, version, Failure(ts=role.now, reason=reason, manual=True, daemon=min(down, default="")))
+
+
+def _keep_serving_instances(role: RoleRound, update: Update) -> None:
+    """Move the old instances of the daemons whose new ones are not ready into the target slot, in place of those."""
     state = role.state
     source, target = state.slots[update.source], state.slots[update.target]
     daemons = [
