@@ -323,6 +323,11 @@ def test_answers_of_probed_ports() -> None:
     assert is_in_accept_queue(header + row.format(0), 8000, 50000)
     assert not is_in_accept_queue(header + row.format(77), 8000, 50000)
     assert not is_in_accept_queue(header + row.format(0), 8000, 50001)
+    listener = "   0: 00000000:1F40 00000000:0000 0A 00000000:{:08X} 00:00000000 00000000     0        0 76 1\n"
+    assert is_in_accept_queue(header + listener.format(1) + row.format(0), 8000, 50001), "its port was translated"
+    assert not is_in_accept_queue(header + listener.format(0) + row.format(77), 8000, 50001)
+    assert not is_in_accept_queue(header + listener.format(1) + row.format(77), 8000, 50000)
+    assert not is_in_accept_queue(header + listener.format(1), 8001, 50000)
 
 
 def test_ps_draws_a_tree() -> None:

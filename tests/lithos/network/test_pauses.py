@@ -10,6 +10,7 @@ import selectors
 import shutil
 import signal
 import socket
+import struct
 import time
 
 import pytest
@@ -38,6 +39,7 @@ MEMBERS["stubborn"] = MEMBERS["server"] | {"stop-signal": "WINCH", "kill-timeout
 SLOW_TO_STOP = {"pre-stop": [{"exec": ["/bin/busybox", "sleep", "600"]}], "pre-stop-timeout": 600}
 MEMBERS["unhealthy"] = MEMBERS["server"] | SLOW_TO_STOP | {"readiness": MEMBERS["gated"]["readiness"]}
 MEMBERS["deaf"] = MEMBERS["idle"] | SLOW_TO_STOP  # no check, and it opens no port
+MEMBERS["checked"] = MEMBERS["idle"] | {"readiness": {"tcp": "81", "interval": 0.1, "deadline": 3600}}
 REQUEST = b"POST / HTTP/1.1\r\n\r\n"
 FAULTY_NFT = """#!/bin/sh
 commands=$(cat)
@@ -224,6 +226,34 @@ def test_a_withdrawn_successor_that_never_served_gets_no_connection(lan, success
     assert is_waiting(*held)
     shop.resume()
     assert list(responses(held)) == ["shop/db_2.0"] * len(held)
+
+
+@pytest.mark.slow
+def test_a_successor_that_accepts_nothing_fails_a_check_whose_source_port_is_translated(lan):
+    """The kernel translates it if it still tracks a connection that the relay made from that port to the address."""
+
+    def is_ready():
+        return shop.here.machine.states()["shop/db_2.0"] == "ready"
+
+    def queue_length():
+        return struct.unpack_from("I", listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 28), 24)[0]
+
+    def accept_until_ready():
+        while queue_length():
+            shop.accept(listener)
+        return is_ready()
+
+    shop = Shop(lan)
+    shop.pause()
+    chain = "type nat hook postrouting priority 0; tcp dport 81 snat to :2000-2999;"
+    shop.here.run("nft", f"table ip clash {{ chain ports {{ {chain} }}; }}")
+    shop.place(shop.here, db_2="checked")
+    shop.lead_until(lambda: getattr(shop.here.machine.instances().get("shop/db_2.0"), "pid", None))
+    listener = shop.listen(Container(shop.here.machine.record("shop/db_2.0")))
+    wait_until(lambda: is_ready() or queue_length() >= 2, "the second check")
+    assert not is_ready()
+    assert 2000 <= shop.accept(listener).getpeername()[1] <= 2999
+    wait_until(accept_until_ready, shop.here.machine.describe)
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -13,7 +14,7 @@ from typing import Final, NamedTuple
 
 from manor.kernel.process import boottime
 from manor.kernel.rooted_paths import stat_inside
-from manor.kernel.tcp_sockets import listening_sockets
+from manor.kernel.tcp_sockets import LISTEN, listening_sockets
 from manor.lithos.events import ProbeDone, RunProbe
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.check_commands import why_not_executed
@@ -210,7 +211,7 @@ async def _check_port(request: RunProbe, port: int, in_thread: InThread) -> str 
         # The kernel completes the handshake even for a hung process, so wait until the process has accepted.
         own_port = writer.get_extra_info("sockname")[1]
         async with asyncio.timeout_at(deadline):
-            while await in_thread(lambda: _queued(request.record, port, own_port)):  # noqa: ASYNC110 - there is no event
+            while await in_thread(lambda: _queued(request.record, port, own_port)) and not writer.is_closing():  # noqa: ASYNC110 - there is no event
                 await asyncio.sleep(ACCEPTED_POLL_S)
         # A reset also empties the queue: a server whose workers fail to start closes its port before it exits.
         return await in_thread(lambda: _closed(request.record, port)) if writer.is_closing() else None
@@ -243,8 +244,8 @@ async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.Stre
 def _queued(record: Record, port: int, remote_port: int) -> str | None:
     """Check the container's TCP tables for an unaccepted connection. Takes 0.1 s with 10,000 connections."""
     tables = (Path(f"/proc/{record.init_pid}/net/{name}") for name in TCP_TABLES)
-    waits = any(is_in_accept_queue(table.read_text(), port, remote_port) for table in tables if table.exists())
-    return "not accepted" if waits else None
+    rows = "".join(table.read_text() for table in tables if table.exists())
+    return "not accepted" if is_in_accept_queue(rows, port, remote_port) else None
 
 
 def _closed(record: Record, port: int) -> str | None:
@@ -255,11 +256,16 @@ def _closed(record: Record, port: int) -> str | None:
 
 
 def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
-    """Return whether the server has yet to accept a connection: its end has no inode. Source: proc_pid_net(5), tcp."""
+    """Return whether the server has yet to accept a connection: its end has no inode. Source: proc_pid_net(5), tcp.
+
+    The connection is listed under another port if NAT has avoided a clash, as with one that the relay has lately made
+    to the same address. So one that is not found has been accepted only if the listener's queue is empty.
+    """
     local, remote = f":{port:04X} ", f":{remote_port:04X} "
     at = -1
     while (at := table.find(remote, at + 1)) >= 0:
         words = table[table.rfind("\n", 0, at) + 1 : table.find("\n", at)].split()
         if words[1].endswith(local.strip()) and words[2].endswith(remote.strip()):
             return words[3] == TCP_ESTABLISHED and words[9] == "0"
-    return False
+    queue_lengths = re.findall(rf"{local}0+:0000 {LISTEN} \w+:(\w+)", table)
+    return any(int(length, 16) for length in queue_lengths)
