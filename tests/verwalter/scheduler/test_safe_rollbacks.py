@@ -244,6 +244,17 @@ def kept_release(seen, **process):
     return shop
 
 
+def crash_after_a_migration():
+    """The next release, v3, will crash too."""
+    shop = Shop()
+    shop.reported |= {"web.v2": CRASHED, "web.v3": CRASHED}
+    shop.deploy_web()
+    shop.run_until("web.v2")
+    shop.data |= MIGRATED
+    shop.run(10)
+    return shop
+
+
 def final_troubles(shop):
     events = Rollout({"shop": "v2"}, 0).observe(Observation(0, {"shop": shop.role}))
     return [event for event in events if isinstance(event, Trouble) and event.is_final]
@@ -311,12 +322,7 @@ def test_an_observation_from_before_the_crash_decides_nothing():
 
 
 def test_a_crash_is_rolled_back_if_only_an_earlier_update_has_migrated():
-    shop = Shop()
-    shop.reported |= {"web.v2": CRASHED, "web.v3": CRASHED}
-    shop.deploy_web()
-    shop.run_until("web.v2")
-    shop.data |= MIGRATED
-    shop.run(10)
+    shop = crash_after_a_migration()
     shop.act("rollback")
     shop.run(20)
     shop.deploy_web("v3")
@@ -737,12 +743,7 @@ def test_a_migration_without_a_volume_is_announced_and_alerts_only_if_requests_f
 
 @pytest.mark.parametrize("way_out", ["fix", "rollback", "rollback and restore"])
 def test_a_fix_that_crashes_too_is_kept_and_every_way_out_still_works(way_out):
-    shop = Shop()
-    shop.reported |= {"web.v2": CRASHED, "web.v3": CRASHED}
-    shop.deploy_web()
-    shop.run_until("web.v2")
-    shop.data |= MIGRATED
-    shop.run(10)
+    shop = crash_after_a_migration()
     shop.deploy_web("v3")
     shop.run(20)
     events = Rollout({"shop": "v3"}, 0).observe(Observation(0, {"shop": shop.role}))
