@@ -42,6 +42,12 @@ def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[
     """
     warnings = []
     for project, role in _roles_sharing(schedule, releases).items():
+        if (kept := _kept_release(schedule, project)) is not None:
+            warnings.append(
+                f"{kept} is not ready but still in place, so it would start on this data and may migrate it again."
+                f" Run `manor rollback -p {project}` first"
+            )
+            continue
         own = {key: release for key, release in releases.items() if key.startswith(f"{role.sandbox}/")}
         doubtful = {key: release for key, release in own.items() if release != role.version}
         completed = _completed_services(schedule, project)
@@ -73,6 +79,14 @@ def _roles_sharing(schedule: Schedule, keys: Iterable[str]) -> dict[str, RolePar
     """Return the deployed roles in the sandboxes of these volumes."""
     sandboxes = {key.partition("/")[0] for key in keys}
     return {name: role for name, role in schedule.roles.items() if role.sandbox in sandboxes and role.is_deployed}
+
+
+def _kept_release(schedule: Schedule, project: str) -> str | None:
+    """Return the version of an update that is not rolled back although it has a fault."""
+    state = schedule.state_of(project)
+    if state is None or state.update is None or state.update.rollback or state.update.kept_because is None:
+        return None
+    return state.slots[state.update.target].version
 
 
 def _completed_services(schedule: Schedule, project: str) -> list[str]:
