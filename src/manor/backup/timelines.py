@@ -60,7 +60,7 @@ class DataDirectory:
             has_wal = wal_files.read_sizes(self.volume, self.path, control) is not None
         except OSError:  # `pg_wal` is a link to another volume
             return False
-        is_standby = not {"standby.signal", _OLD_SIGNAL}.isdisjoint(self._names("."))
+        is_standby = wal_files.is_standby(self.volume, self.path)
         return has_wal and control.is_supported and control.logs_all_changes and not is_standby
 
     @property
@@ -125,7 +125,9 @@ class DataDirectory:
 
     def _own_settings(self) -> bytes:
         """Return the settings without a request, which a backup has if it was taken before the first start."""
-        return self._read(_OWN_SETTINGS if {_SIGNAL, _OWN_SETTINGS} <= set(self._names(".")) else _SETTINGS)
+        names = set(self._names("."))
+        is_requested = _OWN_SETTINGS in names and not names.isdisjoint((_SIGNAL, _OLD_SIGNAL))
+        return self._read(_OWN_SETTINGS if is_requested else _SETTINGS)
 
     def _deduce_history(self, control: Control) -> bytes:
         """Return a history that suffices to replay a base that lacks its own.

@@ -37,16 +37,9 @@ def find_server(target: Target) -> PostgresServer | None:
                 continue
             if (control := wal_files.read_control(target.path, directory)).is_in_production:
                 return PostgresServer(container, directory, control)
-            if _is_standby(target, directory):
+            if wal_files.is_standby(target.path, directory):
                 raise CannotStream("it is a standby; to leave it out, give its volume `x-manor: { backup: false }`")
     return None
-
-
-def _is_standby(target: Target, directory: str) -> bool:
-    names = wal_files.list_names(target.path, directory)
-    if "recovery.conf" in names:  # of PostgreSQL 11
-        return b"standby_mode" in wal_files.read_small_file(target.path, f"{directory}/recovery.conf")
-    return "standby.signal" in names
 
 
 def _is_single_user(target: Target, directory: str) -> bool:

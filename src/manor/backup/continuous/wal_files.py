@@ -28,6 +28,7 @@ SMALL_FILE_BYTES: Final = 1 << 20
 LONG_PAGE_HEADER_BYTES: Final = 40  # of a segment's first page
 _SEGMENT_HEADER: Final = struct.Struct("<24xQII")  # system id, and the sizes of a segment and a page
 _CONTROL: Final = struct.Struct("<QI4xi12xQQI4x?")
+_STANDBY_MODE: Final = re.compile(rb"(?im)^[ \t]*standby_mode[ \t=]*'?(on|t|y|1)")
 _CONTROL_BYTES: Final = 8192
 _OLDEST_CONTROL_VERSION: Final = 1100
 _IN_PRODUCTION: Final = 6
@@ -99,6 +100,14 @@ def read_control(volume: Path, directory: str) -> Control:
     fields = _CONTROL.unpack_from(content.ljust(_CONTROL.size, b"\0"))
     system_id, version, state, checkpoint, redo, timeline, has_full_page_writes = fields
     return Control(system_id, version, state, checkpoint, redo, timeline, has_full_page_writes, content)
+
+
+def is_standby(volume: Path, directory: str) -> bool:
+    """Return whether a data directory is set up to follow another server. Raises OSError."""
+    names = list_names(volume, directory)
+    if "recovery.conf" in names:  # of PostgreSQL 11, which also has one for a recovery that ends
+        return _STANDBY_MODE.search(read_small_file(volume, f"{directory}/recovery.conf")) is not None
+    return "standby.signal" in names
 
 
 def read_sizes(volume: Path, directory: str, control: Control) -> tuple[int, int] | None:
