@@ -432,6 +432,18 @@ def test_the_plan_says_how_old_the_settings_may_be_if_they_changed_unseen_around
     assert moments.candidates(listing, 16 * HOUR)[0].replay.settings_until == 9 * HOUR
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_the_plan_the_list_and_the_check_agree_on_lost_settings(is_lost):
+    listing = streamed("s", 5, 20)
+    last = listing.pieces[-1] = replace(listing.pieces[-1], settings_at=15 * HOUR)
+    hours = (9,) if is_lost else (9, 15)
+    listing.settings.extend(Settings(id=str(hour), stream=last.stream, time=hour * HOUR) for hour in hours)
+    assert moments.can_restore(listing, last) != is_lost
+    assert moments.candidates(listing, 16 * HOUR)[0].replay.settings_until == (9 * HOUR if is_lost else None)
+    text = "\n".join(describe_spans(moments.spans(listing), "own", {}, lambda _: {}))
+    assert ("moments after 1970-01-01T09:00:00Z may get older settings" in text) == is_lost
+
+
 def test_increments_are_thinned_with_age():
     minutes = range(0, 200 * 60, 5)
     increments = [

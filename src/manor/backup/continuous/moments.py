@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import pairwise, zip_longest
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ class Span:
     is_wal: bool
     id: str  # of its stream, or of its first increment
     snapshot_ids: Sequence[str]
+    settings_lost_after: int | None = None  # a later moment may get older settings, as its plan says
 
 
 class _Reach(NamedTuple):
@@ -77,12 +78,19 @@ def _settings_at(listing: Listing, stream: Stream, reach: _Reach, moment: int) -
     last = next((one for one in reversed(changes) if one.time <= moment), None)
     following = next((one for one in changes if one.time > moment), None)
     since = reach.snapshot.time if last is None else last.time
-    until = END_OF_TIME_MS if following is None else following.time
     known_until = reach.settings_until if following is None else following.unchanged_until
-    if any(since < piece.settings_at < until for piece in listing.pieces if piece.stream.id == stream.id):
-        known_until = since  # the repository has lost a change
+    if since in _last_before_losses(listing, stream, reach):
+        known_until = since
     is_known = known_until is None or known_until >= moment
     return "" if last is None else last.id, None if is_known else max(known_until or 0, since)
+
+
+def _last_before_losses(listing: Listing, stream: Stream, reach: _Reach) -> list[int]:
+    """Return the times of the base or saved settings whose next change the repository has lost, oldest first."""
+    saved = [reach.snapshot.time, *(settings.time for settings in listing.settings_after(reach.snapshot, stream))]
+    reported = {piece.settings_at for piece in listing.pieces if piece.stream.id == stream.id}
+    periods = pairwise((*saved, END_OF_TIME_MS))
+    return [since for since, until in periods if any(since < time < until for time in reported)]
 
 
 def with_all_wal(planned: BackupSnapshot, listing: Listing) -> BackupSnapshot:
@@ -141,11 +149,12 @@ def reaches_position(listing: Listing, pieces: Sequence[Piece], position: int) -
 
 def can_restore(listing: Listing, piece: Piece) -> bool:
     """Return whether a base leads to the end of a piece, with the settings of then."""
-    for reach in _usable_bases(listing, listing.streams().get(piece.stream.id, [])):
-        times = [settings.time for settings in listing.settings_after(reach.snapshot, piece.stream)]
-        if reach.end >= piece.end and (piece.settings_at < reach.snapshot.time or piece.settings_at in times):
-            return True
-    return False
+    stream = piece.stream
+    reaches = (
+        reach for reach in _usable_bases(listing, listing.streams().get(stream.id, [])) if reach.end >= piece.end
+    )
+    reported = replace(listing, pieces=[piece])
+    return any(not _last_before_losses(reported, stream, reach) for reach in reaches)
 
 
 def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]:
@@ -165,22 +174,23 @@ def spans(listing: Listing) -> list[Span]:
     for pieces in listing.streams().values():
         stream = pieces[0].stream
         ids = [piece.id for piece in pieces] + [snapshot.id for _, snapshot in listing.bases_of(pieces)]
-        since_by_end: dict[int, int] = {}
+        first_by_end: dict[int, _Reach] = {}
         departure = _departure(stream, seen[stream.volume, stream.cluster])
         for reach in _usable_bases(listing, pieces):
             end = departure if departure is not None and reach.base.time < departure < reach.until else reach.until
-            since_by_end.setdefault(end, reach.base.time)
+            first_by_end.setdefault(end, reach)
         found += [
             Span(
                 volume=stream.volume,
                 cluster=stream.cluster,
-                since=since,
+                since=first.base.time,
                 until=until,
                 is_wal=True,
                 id=stream.id[:8],
                 snapshot_ids=ids,
+                settings_lost_after=next(iter(_last_before_losses(listing, stream, first)), None),
             )
-            for until, since in since_by_end.items()
+            for until, first in first_by_end.items()
         ]
     increments: dict[tuple[str, str, str], list[BackupSnapshot]] = {}
     for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):

@@ -54,6 +54,9 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
         origin = "" if span.cluster == cluster else f", cluster {span.cluster[:8]}"
         grain = "any moment" if span.is_wal else "every few minutes"
         yield f"  {key}  {format_time(span.since)} to {format_time(until)}, {grain}{origin}"
+        if span.settings_lost_after is not None:
+            risk = f"moments after {format_time(span.settings_lost_after)} may get older settings"
+            yield f"  {key}  {risk}, because the repository has lost a change"
         if span.cluster == cluster:
             covered_until = max(until, covered_until or 0)
     if continuity is not None and continuity.obstacle:
