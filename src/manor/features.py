@@ -22,6 +22,7 @@ class Feature(StrEnum):
     EARLIER_CONTENT = "earlier-content"  # it deletes `.replaced/` with a volume
     EXACT_RESTORES = "exact-restores"  # it checks a restore against its order, and dates files by their ctime
     FENCES = "fences"  # it stops the containers of a volume that another node takes over
+    FORKED_REPLAYS = "forked-replays"  # it restores a stream from the base of its parent
     HOST_MODE = "host-mode"  # of a published port
     INSPECTION = "inspection"  # it describes its copies of volumes, and can override a part of the boot hold
     LISTENERS = "listeners"  # `/v1/listeners`

@@ -63,6 +63,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
     end: int = 0  # it has no WAL from this position on; an older client does not say
     settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
     settings_until: int | None = None  # they were last seen like that, if they changed unseen around the moment
+    parent: Replay | None = None  # leads from the base to `redo`, where a restore has begun this stream's timeline
 
 
 class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -245,6 +246,7 @@ class Recovery:
     directory: str
     position: int  # that it must reach
     end: int = 0  # that it must not pass
+    timeline: int = 0  # that it must follow, if that is not the base's
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from manor.backup import damage, deferred, dumps, isolated, logins, stored
 from manor.backup.content_check import check_staged
+from manor.backup.continuous.forks import noting_fork
 from manor.backup.continuous.later_files import bring_to_moment
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.continuous.unlogged_files import install_settings
@@ -159,7 +160,8 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
                 deferred.keep(target, snapshot, scratch)
                 node.update_status(key, load_failure=None)
                 raise DumpDeferred
-            notes = prepare(node, target, snapshot, restored, is_drill=False)
+            with noting_fork(directory, snapshot, restored):
+                notes = prepare(node, target, snapshot, restored, is_drill=False)
             write_whole(data.with_name(_NOTES_FILE), msgspec.json.encode(notes))
             if scratch == on_disk:
                 data.mkdir()

@@ -46,7 +46,7 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
     servers = {
         path: server for path, server in databases.find_servers(restored.data).items() if logins.has_logins(server)
     }
-    recovering = [] if restored.dump is not None else _reserve_timelines(target, snapshot, restored.data, servers)
+    recovering = [] if restored.dump is not None else _reserve_timelines(target, snapshot, restored, servers)
     is_needed = bool(servers) and (restored.recovery is not None or sets_logins)
     service = isolated.database_service(target) if is_needed else None
     if service is not None and len(servers) == 1:
@@ -64,7 +64,7 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
     else:
         notes = StagedNotes(login_failure="" if service is None else "the volume has several databases")
         for data_directory in recovering:
-            if data_directory.has_settings:
+            if data_directory.has_settings or data_directory.timeline:
                 data_directory.request_recovery()
     if restored.recovery is not None:
         _require_tablespaces(restored.data, restored.recovery.directory)
@@ -72,10 +72,11 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
 
 
 def _reserve_timelines(
-    target: Target, snapshot: BackupSnapshot, data: Path, servers: Mapping[str, Server]
+    target: Target, snapshot: BackupSnapshot, restored: Restored, servers: Mapping[str, Server]
 ) -> list[DataDirectory]:
     """Return the data directories that can begin a timeline, after telling them which ones are taken."""
-    found = (DataDirectory(data, path) for path, server in servers.items() if server is POSTGRES)
+    timeline = 0 if restored.recovery is None else restored.recovery.timeline
+    found = (DataDirectory(restored.data, path, timeline) for path, server in servers.items() if server is POSTGRES)
     recovering = [directory for directory in found if directory.can_recover]
     for directory in recovering:
         directory.reserve_timelines(snapshot.last_timeline, [*replaced_contents(target.path), target.path])
@@ -105,7 +106,8 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
     log = database.volume.parent.with_name("server.log")
     with contextlib.ExitStack() as stack:
         if database.recovers:
-            stack.enter_context(DataDirectory(database.volume, database.directory).recovering_in_isolation())
+            directory = DataDirectory(database.volume, database.directory, 0 if recovery is None else recovery.timeline)
+            stack.enter_context(directory.recovering_in_isolation())
         if former_user is not None:
             stack.enter_context(logins.without_authentication(database.volume, database.directory, database.server))
         unchecked = replace(service, container=config)

@@ -47,6 +47,7 @@ class DataDirectory:
 
     volume: Path
     path: str  # relative to the volume
+    timeline: int = 0  # that a recovery must follow, if that is not the one in `pg_control`
 
     @property
     def control(self) -> Control:
@@ -93,10 +94,11 @@ class DataDirectory:
         self._write(_OWN_SETTINGS, own)
         settings += "hot_standby = off\n"  # or `max_connections` and the like could not be lower than in the backup
         if self.control.version >= _SIGNAL_SINCE_VERSION:
-            settings += f"{_RECOVERY}{_NO_TARGET}recovery_target_timeline = current\n"
+            settings += f"{_RECOVERY}{_NO_TARGET}recovery_target_timeline = '{self.timeline or 'current'}'\n"
             self._write(_SIGNAL, b"")
         else:
-            self._write(_OLD_SIGNAL, _RECOVERY.encode())
+            target = f"recovery_target_timeline = '{self.timeline}'\n" if self.timeline else ""
+            self._write(_OLD_SIGNAL, f"{_RECOVERY}{target}".encode())
         self._write(_SETTINGS, b"\n".join((own, settings.encode())))
         self._mark_archived()
 

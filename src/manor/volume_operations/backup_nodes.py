@@ -37,6 +37,14 @@ _BACKUP: Final[Call[Request, Response]] = Call(
     older=lambda _: ["manor.backup.on_node"],
     timeout_s=TRANSFER_WITHIN_S,
 )
+_FEATURES_BY_AGE: Final = (
+    Feature.BACKUPS,
+    Feature.BACKUP_TOOLS,
+    Feature.CONTENT_CHECKS,
+    Feature.CONTINUOUS_BACKUPS,
+    Feature.EXACT_RESTORES,
+    Feature.FORKED_REPLAYS,
+)
 _LATER_OPERATIONS: Final = {
     "measure": Feature.BACKUP_TOOLS,
     "remove": Feature.BACKUP_TOOLS,
@@ -59,12 +67,18 @@ _AWAITED: Final = {
 }
 
 
+def _needed_feature(request: Request) -> Feature:
+    """Return the newest feature that a request needs. A node that has it has the earlier ones too."""
+    needed = [_LATER_OPERATIONS.get(request.operation, Feature.BACKUPS)]
+    if (snapshot := request.snapshot) is not None and snapshot.needs_continuous_backups:
+        is_forked = snapshot.replay is not None and snapshot.replay.parent is not None
+        needed.append(Feature.FORKED_REPLAYS if is_forked else Feature.CONTINUOUS_BACKUPS)
+    return max(needed, key=_FEATURES_BY_AGE.index)
+
+
 def call(remote: Remote, request: Request) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
-    needs = _LATER_OPERATIONS.get(request.operation, _BACKUP.needs)
-    if request.snapshot is not None and request.snapshot.needs_continuous_backups and needs != Feature.EXACT_RESTORES:
-        needs = Feature.CONTINUOUS_BACKUPS
-    send = dataclasses.replace(_BACKUP, needs=needs)
+    send = dataclasses.replace(_BACKUP, needs=_needed_feature(request))
     awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume or "all volumes")
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = send(remote, request)

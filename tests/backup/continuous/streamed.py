@@ -113,6 +113,9 @@ class Streamed(Database):
 
     def restore_from(self, snapshot):
         restore.stage(self.node, snapshot, KEY, "transfer")
+        self.swap()
+
+    def swap(self):
         self.machine.stop()
         Volume(self.node.target(KEY).path).activate("transfer")
         self.next_generation()

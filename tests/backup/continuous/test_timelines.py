@@ -7,7 +7,7 @@ import pytest
 from manor.backup import restore, take
 from manor.backup.model import BackupFailed
 from manor.volumes.disk.volume import Volume
-from tests.backup.continuous.streamed import Streamed
+from tests.backup.continuous.streamed import FILL, Streamed
 from tests.backup.test_dumps import POSTGRES
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
@@ -25,6 +25,23 @@ ARCHIVING = "-c archive_mode=on -c 'archive_command=test ! -f /wal/%f && busybox
 
 def timeline(database):
     return int(database.query("select timeline_id from pg_control_checkpoint()")[0])
+
+
+def stream_around_a_moment(database):
+    """Return a moment between the rows 1 and 2, once the repository has both."""
+    database.start_service()
+    database.wait_until_covered()
+    database.query("insert into t values (1)")
+    moment = database.moment()
+    database.query("insert into t values (2)")
+    database.wait_until_covered()
+    return moment
+
+
+def undeploy(database):
+    database.machine.stop()
+    database.machine.processes({})
+    database.node.schedule_file.unlink()
 
 
 def write_and_archive(database, number):
@@ -67,6 +84,42 @@ def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, r
     database.wait_until_covered()
 
 
+@pytest.mark.parametrize("servers", [None, *OTHER_VERSIONS])
+def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_base(machine, node, request, servers):  # noqa: F811
+    database = Streamed(machine, node, request, servers=servers)
+    database.start_service()
+    database.wait_until_covered()
+    database.query("alter system set statement_timeout = 77000")
+    database.query(f"{FILL}; insert into t values (1)")
+    before_mistake = database.moment()
+    database.query("insert into t values (2)")
+    database.wait_until_covered()
+    [snapshot] = database.replays(before_mistake)
+    restore.stage(node, snapshot, KEY, "transfer")
+    with node.locked(KEY):  # which delays that base
+        database.swap()
+        untouched = database.moment()
+        wait_until(lambda: database.query("select 1 from pg_stat_replication"), "the next stream")
+        database.query("alter system set statement_timeout = 88000")
+        wait_until(lambda: any(node.directory.glob(f"volumes/{KEY}/streams/*/settings/*-*")), "the saved settings")
+        database.query(f"{FILL}; insert into t values (3)")
+        written = database.moment()
+        database.query("insert into t values (4)")
+    database.wait_until_covered()
+
+    for moment, rows, timeout in ((written, [0, 1, 3], "88s"), (untouched, [0, 1], "77s")):
+        earlier = timeline(database)
+        database.restore_to(moment)
+        assert (database.rows(), database.query("show statement_timeout")) == (rows, [timeout])
+        assert timeline(database) == earlier + 1
+    database.wait_until_covered()
+
+    [forked] = [one for one in database.replays(written) if one.generation == 2]
+    undeploy(database)
+    database.restore_from(forked)
+    assert database.rows() == [0, 1, 3]
+
+
 @pytest.mark.parametrize("release", [None, WITHOUT_HISTORY_FILES])
 def test_a_promoted_database_is_restored_and_streamed_again(machine, node, request, release):  # noqa: F811
     database = Streamed(machine, node, request)
@@ -104,16 +157,8 @@ def test_the_stream_of_an_earlier_release_goes_on(machine, node, request):  # no
 
 def test_without_a_deployed_service_the_first_start_recovers(machine, node, request):  # noqa: F811
     database = Streamed(machine, node, request)
-    database.start_service()
-    database.wait_until_covered()
-    database.query("insert into t values (1)")
-    moment = database.moment()
-    database.query("insert into t values (2)")
-    database.wait_until_covered()
-    [snapshot] = database.replays(moment)
-    machine.stop()
-    machine.processes({})
-    node.schedule_file.unlink()
+    [snapshot] = database.replays(stream_around_a_moment(database))
+    undeploy(database)
     database.restore_from(snapshot)
     assert (timeline(database), database.rows()) == (2, [0, 1])
     assert "restore_command" not in (node.target(KEY).path / "postgresql.auto.conf").read_text()
@@ -135,13 +180,7 @@ def test_an_image_that_deletes_the_request_and_pg_hba_conf_gets_the_moment(machi
         machine, node, request, start, "-c hba_file=/hba -c password_encryption=md5", variables=variables
     )
     database.query("set password_encryption = $$scram-sha-256$$; alter role shop password $$old$$")
-    database.start_service()
-    database.wait_until_covered()
-    database.query("insert into t values (1)")
-    moment = database.moment()
-    database.query("insert into t values (2)")
-    database.wait_until_covered()
-    database.restore_to(moment)
+    database.restore_to(stream_around_a_moment(database))
     assert database.rows() == [0, 1]
     assert restore.read_notes(node.target(KEY)).logins == "`shop`"
     assert database.query("select left(rolpassword, 5) from pg_authid where rolname = user") == ["SCRAM"]

@@ -16,6 +16,19 @@ def segment_name(timeline: int, position: int, segment_bytes: int) -> str:
     return f"{timeline:08X}{position >> 32:08X}{position % (1 << 32) // segment_bytes:08X}"
 
 
+class Fork(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a restore has begun a stream's timeline. The base and WAL that it has used also lead into that stream."""
+
+    stream: str  # the parent
+    base: str  # this and the next are ids of the parent's snapshots
+    settings: str
+    position: int  # the WAL before it is the parent's
+    checkpoint: int  # the last one before the swap
+    staged_at: int
+    time: int = 0  # of the swap
+    release: str = ""  # whose migrations the restored data has seen
+
+
 class Stream(msgspec.Struct, frozen=True, kw_only=True):
     """An unbroken run of the WAL of one copy of a database. Any doubt about that begins a new stream."""
 
@@ -31,6 +44,7 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
     timeline: int
     segment_bytes: int
     page_bytes: int
+    fork: Fork | None = None  # if it begins at one
 
     def segment_start(self, position: int) -> int:
         return position - position % self.segment_bytes

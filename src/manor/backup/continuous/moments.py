@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from manor.backup.continuous.model import Base, Listing, Piece, Stream, unbroken_run
+from manor.backup.continuous.model import Base, Fork, Listing, Piece, Stream, unbroken_run
 from manor.backup.model import END_OF_TIME_MS, BackupSnapshot, Replay
 from manor.volumes.pin import Arrival
 
@@ -42,6 +42,8 @@ class _Reach(NamedTuple):
     latest: int
     end: int  # the position in the WAL
     settings_until: int | None  # see `Piece`
+    settings: str = ""  # the snapshot of those at its beginning, if they are not the base's
+    parent: Replay | None = None  # see `Replay`
 
 
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
@@ -68,6 +70,7 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
         end=reach.end,
         settings=settings,
         settings_until=settings_until,
+        parent=reach.parent,
     )
     return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
 
@@ -82,7 +85,7 @@ def _settings_at(listing: Listing, stream: Stream, reach: _Reach, moment: int) -
     if since in _last_before_losses(listing, stream, reach):
         known_until = since
     is_known = known_until is None or known_until >= moment
-    return "" if last is None else last.id, None if is_known else max(known_until or 0, since)
+    return reach.settings if last is None else last.id, None if is_known else max(known_until or 0, since)
 
 
 def _last_before_losses(listing: Listing, stream: Stream, reach: _Reach) -> list[int]:
@@ -157,14 +160,55 @@ def can_restore(listing: Listing, piece: Piece) -> bool:
     return any(not _last_before_losses(reported, stream, reach) for reach in reaches)
 
 
-def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> Iterator[_Reach]:
-    """Yield the bases that the stream makes consistent, each with the time that it reaches from there."""
-    for base, snapshot in listing.bases_of(pieces):
-        run = unbroken_run(pieces, base.redo)
-        if run and run[-1].end >= base.end:
-            until = max(run[-1].until, base.time)
-            latest = max(until, *(piece.until for piece in run))
-            yield _Reach(base, snapshot, until, latest, run[-1].end, run[-1].settings_until)
+def _usable_bases(listing: Listing, pieces: Sequence[Piece]) -> list[_Reach]:
+    """Return the bases that the stream makes consistent, oldest first. Its parent's may be the first."""
+    own = _own_bases(listing, pieces)
+    inherited = _inherited_base(listing, pieces, own[0].snapshot) if own else None
+    return own if inherited is None else [inherited, *own]
+
+
+def _own_bases(listing: Listing, pieces: Sequence[Piece]) -> list[_Reach]:
+    reaches = (_reach_from(base, snapshot, pieces) for base, snapshot in listing.bases_of(pieces))
+    return [reach for reach in reaches if reach is not None]
+
+
+def _reach_from(base: Base, snapshot: BackupSnapshot, pieces: Sequence[Piece]) -> _Reach | None:
+    run = unbroken_run(pieces, base.redo)
+    if not run or run[-1].end < base.end:
+        return None
+    until = max(run[-1].until, base.time)
+    latest = max(until, *(piece.until for piece in run))
+    return _Reach(base, snapshot, until, latest, run[-1].end, run[-1].settings_until)
+
+
+def _inherited_base(listing: Listing, pieces: Sequence[Piece], first: BackupSnapshot) -> _Reach | None:
+    """Return the restored content that a stream began with as a base, while the repository has all its parts.
+
+    It has the files of the parent's base, and describes the volume as the stream's `first` own base does.
+    """
+    stream = pieces[0].stream
+    if (fork := stream.fork) is None or fork.settings not in ("", *(one.id for one in listing.settings)):
+        return None
+    if (parent := _replay_to_fork(listing, stream, fork)) is None:
+        return None
+    base = Base(id=fork.base, redo=fork.position, end=fork.checkpoint + 1, time=fork.time)
+    reach = _reach_from(base, replace(first, id=fork.base, time=fork.staged_at, release=fork.release), pieces)
+    return None if reach is None else reach._replace(settings=fork.settings, parent=parent)
+
+
+def _replay_to_fork(listing: Listing, stream: Stream, fork: Fork) -> Replay | None:
+    """Return the parent's part of a replay. A parent of another volume does not count: it expires by other rules."""
+    pieces = [piece for piece in listing.pieces if piece.stream.id == fork.stream]
+    if not pieces or _volume_of(pieces[0].stream) != _volume_of(stream):
+        return None
+    for reach in _own_bases(listing, pieces):
+        if reach.snapshot.id == fork.base and reach.end >= fork.position:
+            return Replay(stream=fork.stream, redo=reach.base.redo, consistent=reach.base.end, end=fork.position)
+    return None
+
+
+def _volume_of(stream: Stream) -> tuple[str, str, str]:
+    return stream.cluster, stream.volume, stream.volume_id
 
 
 def spans(listing: Listing) -> list[Span]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -48,14 +48,27 @@ def _needed_pieces(restic: Restic, replay: Replay) -> list[Piece]:
 def wal_bytes(restic: Restic, replay: Replay) -> int:
     """Return the most disk space that a replay's WAL takes."""
     pieces = _needed_pieces(restic, replay)
-    return pieces[-1].end - pieces[0].start + 2 * pieces[0].stream.segment_bytes
+    inherited = 0 if replay.parent is None else wal_bytes(restic, replay.parent)
+    return inherited + pieces[-1].end - pieces[0].start + 2 * pieces[0].stream.segment_bytes
 
 
 def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     """Download a replay's WAL, check that it is unbroken, and cut it. Raises BackupFailed, OSError."""
+    wal = _fetch_stream(restic, replay, scratch / WAL_DIRECTORY, scratch)
+    if replay.parent is None:
+        return wal
+    parent = _fetch_stream(restic, replay.parent, scratch / "parent", scratch)
+    if parent.recovery.end != replay.redo:
+        raise BackupFailed("method", f"the WAL does not lead to the restore before that moment; {OTHER_BACKUP_REMEDY}")
+    for file in list(parent.directory.iterdir()):
+        if not (wal.directory / file.name).exists():  # both have the earlier history files
+            file.rename(wal.directory / file.name)
+    return replace(wal, recovery=replace(wal.recovery, timeline=wal.stream.timeline))
+
+
+def _fetch_stream(restic: Restic, replay: Replay, directory: Path, scratch: Path) -> FetchedWal:
     pieces = _needed_pieces(restic, replay)
     stream = pieces[0].stream
-    directory = scratch / WAL_DIRECTORY
     directory.mkdir()
     for piece in pieces:
         _add_piece(restic, piece, directory, scratch / "piece")

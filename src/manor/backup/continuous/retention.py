@@ -43,6 +43,9 @@ def _needed_of_stream(listing: Listing, pieces: Sequence[Piece], horizon: int, n
         yield from (settings.id for settings in listing.settings_after(snapshot, pieces[0].stream))
     yield from (piece.id for piece in pieces if piece.until > now - _SUPERSEDED_KEPT_MS)
     starts = [base.redo for base, _ in bases[first:]] or [min(piece.start for piece in pieces)]
+    if (fork := pieces[0].stream.fork) is not None and first == 0:  # the moments before its first base
+        starts.append(fork.position)
+        yield from (settings.id for settings in listing.settings if settings.stream.id == pieces[0].stream.id)
     settled = [piece for piece in pieces if piece.until <= now - _SUPERSEDED_KEPT_MS]
     for start in starts:
         yield from (piece.id for piece in (*unbroken_run(pieces, start), *unbroken_run(settled, start)))

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from manor.backup.continuous import unlogged_files, wal_files
 from manor.backup.continuous.base import take_base
+from manor.backup.continuous.forks import take_fork
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.continuous.model import Base, Piece, Stream
 from manor.backup.continuous.postgres_server import CannotStream, PostgresServer, describe_refusal, find_server, inspect
@@ -300,9 +301,11 @@ class Streamer:
             segment_bytes=segment_bytes,
             page_bytes=page_bytes,
         )
-        start = stream.segment_start(server.control.redo)
-        spool = Spool.create(self._directory / SPOOLS, stream, start, target.path.stat().st_ino)
-        spool.unlogged = unlogged_files.survey(target.path, server.directory)
+        found = unlogged_files.survey(target.path, server.directory)
+        fork, unlogged = take_fork(self._directory, target, pin, stream, found)
+        start = stream.segment_start(server.control.redo if fork is None else fork.position)
+        spool = Spool.create(self._directory / SPOOLS, replace(stream, fork=fork), start, target.path.stat().st_ino)
+        spool.unlogged = unlogged
         return self._adopt(Uploader(self._node, spool))
 
     # The repository.
