@@ -5,8 +5,10 @@ import json
 import pytest
 
 from manor.backup.config import Repository
-from manor.backup.model import BackupFailed
-from manor.backup.restic import Restic, classify
+from manor.backup.model import BackupFailed, failure_of
+from manor.backup.restic import RepositoryDamaged, Restic, classify
+from manor.model.backup_status import NodeBackups, VolumeBackupStatus
+from manor.verwalter.health.backup_errors import describe_backup_errors
 
 BANNER = "subprocess ssh: ** WARNING: no post-quantum key exchange\nsubprocess ssh: Over quota? Access denied!\n"
 NO_SESSION = "\nFatal: unable to open repository at sftp:a@b:/c: unable to start the sftp session, error: EOF"
@@ -71,3 +73,9 @@ def test_a_repository_of_any_name_can_be_missing(tmp_path, name):
     with pytest.raises(BackupFailed) as raised:
         Restic(Repository(location=str(tmp_path / name), key="key"), tmp_path).repository_id()
     assert raised.value.cause == "missing"
+
+
+def test_the_status_names_a_loss_in_the_repository():
+    status = VolumeBackupStatus(since=0, retention_failure=failure_of(RepositoryDamaged("pack 1: does not exist")))
+    problem = describe_backup_errors(NodeBackups(volumes={"shop/data": status}, due={"shop/data": None}), 0)
+    assert problem == "old backups of shop/data cannot be deleted: the repository has lost a part of what was stored"

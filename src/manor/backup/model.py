@@ -35,13 +35,17 @@ def has_passed(span_ms: int, since: int, now: int) -> bool:
 
 
 class BackupFailed(ManorError):
+    is_loss = False  # see `BackupFailure`
+
     def __init__(self, cause: FailureCause, text: str) -> None:
         super().__init__(text)
         self.cause: FailureCause = cause
 
 
 def failure_of(error: Exception) -> BackupFailure:
-    return BackupFailure(cause=error.cause if isinstance(error, BackupFailed) else "other", text=str(error))
+    if isinstance(error, BackupFailed):
+        return BackupFailure(cause=error.cause, text=str(error), is_loss=error.is_loss)
+    return BackupFailure(cause="other", text=str(error))
 
 
 class ServiceNotDeployed(ManorError):

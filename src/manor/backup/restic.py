@@ -77,6 +77,8 @@ _DAMAGE: Final = re.compile(
 class RepositoryDamaged(BackupFailed):
     """Files of the repository are lost or changed. Older clients would reject a cause of its own."""
 
+    is_loss = True
+
     def __init__(self, finding: str) -> None:
         remedy = "see `A damaged repository` in the backup reference"
         super().__init__("other", f"the repository is damaged (restic: {finding.strip()[:200]}); {remedy}")

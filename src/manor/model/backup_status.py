@@ -20,9 +20,10 @@ FailureCause = Literal[
 ]
 
 
-class BackupFailure(msgspec.Struct, frozen=True, kw_only=True):
+class BackupFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cause: FailureCause
     text: str
+    is_loss: bool = False  # the repository lacks what was stored; older releases would reject a cause of its own
 
 
 class Drill(msgspec.Struct, frozen=True, kw_only=True):

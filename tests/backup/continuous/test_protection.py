@@ -92,7 +92,7 @@ def test_a_lost_snapshot_is_a_problem_until_a_new_base(machine, node, request, k
     with node.locked(KEY):  # which delays that base
         node.restic().run_unlocking(["forget", *(one.id for one in getattr(database.listing(), kind))])
         wait_until(lambda: "is interrupted" in (problems(database) or ""), "the problem", tolerate=NODE_ERRORS)
-        assert "has lost a part" in database.continuity().failure.text
+        assert problems(database).endswith("is interrupted: the repository has lost a part of what was stored")
     database.wait_until_covered()
     wait_until(lambda: problems(database) is None, "the end of the problem", tolerate=NODE_ERRORS)
     database.restore_from(max(database.replays(), key=lambda one: one.time))

@@ -40,7 +40,9 @@ _BUSY_RETRY_AFTER_S: Final = 10.0
 _MAINTAIN_EVERY_S: Final = 3600.0
 _STABLE_AFTER_S: Final = 120.0  # a process that always crashes does not get this old
 _LOST: Final = BackupFailure(
-    cause="other", text="the repository has lost a part of it, so it begins again; look for a rule that deletes files"
+    cause="other",
+    text="the repository has lost a part of it, so it begins again; look for a rule that deletes files",
+    is_loss=True,
 )
 
 

@@ -10,7 +10,15 @@ import contextlib
 import time
 from typing import Final
 
-from manor.model.backup_status import LATE_AFTER_MS, UNSAFE, Continuity, FailureCause, NodeBackups, VolumeBackupStatus
+from manor.model.backup_status import (
+    LATE_AFTER_MS,
+    UNSAFE,
+    BackupFailure,
+    Continuity,
+    FailureCause,
+    NodeBackups,
+    VolumeBackupStatus,
+)
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.errors import Errors
 
@@ -37,7 +45,7 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
     for key, due in sorted(backups.due.items()):
         status = backups.volumes.get(key)
         if status is not None and status.failure is not None:
-            found.append(f"the backup of {key} failed: {CAUSES[status.failure.cause]}")
+            found.append(f"the backup of {key} failed: {_describe_cause(status.failure)}")
         elif due is not None and now > due + LATE_AFTER_MS:
             found.append(f"the backup of {key} is late")
         if status is not None and (cause := _find_interruption(status, now)):
@@ -45,7 +53,7 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
         if status is not None and status.method == UNSAFE:
             found.append(f"the backup of {key} may not restore, because its database could not be paused for a copy")
         if status is not None and status.retention_failure is not None:
-            found.append(f"old backups of {key} cannot be deleted: {CAUSES[status.retention_failure.cause]}")
+            found.append(f"old backups of {key} cannot be deleted: {_describe_cause(status.retention_failure)}")
         if status is not None and status.drill is not None and status.drill.failed:
             found.append(f"the restore drill of {key} failed")
     for key, status in sorted(backups.volumes.items()):
@@ -54,11 +62,15 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
     return "; ".join(found) or None
 
 
+def _describe_cause(failure: BackupFailure) -> str:
+    return "the repository has lost a part of what was stored" if failure.is_loss else CAUSES[failure.cause]
+
+
 def _find_interruption(status: VolumeBackupStatus, now: int) -> str:
     """Return why a continuous backup does not keep up, or nothing."""
     continuity = status.continuity or Continuity()
     if continuity.failure is not None:
-        return CAUSES[continuity.failure.cause]
+        return _describe_cause(continuity.failure)
     is_overdue = status.awaited_since is not None and now - status.awaited_since > _FIRST_UPLOAD_WITHIN_MS
     if is_overdue or continuity.is_behind(now):
         return "it stores nothing; see `journalctl -u manor-backup`"
