@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 
 from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, redis, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
+from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, PublishedPoint
 from manor.backup.pending_swap import is_being_replaced
@@ -355,3 +357,22 @@ def test_a_restore_point_reaches_the_repository_once_and_is_no_backup(node):
     listing = on_node.perform(node, Request(operation="list"))
     assert listing.restore_points == [PublishedPoint(volume=KEY, cluster="old", point=point)]
     assert listing.snapshots == []
+
+
+@pytest.mark.slow
+def test_the_lock_of_a_backup_that_has_given_way_is_removed(node, monkeypatch):
+    monkeypatch.setattr(daemon, "_UNLOCK_EVERY_S", 0)
+    restic = node.restic()
+    job = Job(Outcome[bytes])
+    job.start(lambda: restic.run_unlocking(["backup", "--stdin"], stream=lambda _: signal.pause()))
+    try:
+        wait_until(restic.locks, "the backup's lock")
+        assert restic.abandoned_notes() == []
+    finally:
+        job.cancel()
+    assert restic.locks()
+    task = daemon._AbandonedLocks()
+    wait_until(lambda: task.remove(node) or not restic.abandoned_notes(), "the daemon")
+    assert restic.locks() == set()
+    take.back_up(node, KEY)
+    assert restic.abandoned_notes() == []

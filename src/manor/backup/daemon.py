@@ -28,6 +28,7 @@ from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 2.0
+_UNLOCK_EVERY_S: Final = 60.0
 _HOUR_MS: Final = 3_600_000
 
 
@@ -191,6 +192,20 @@ class _Drills:
             self._job.start(partial(run_due_drill, node))
 
 
+class _AbandonedLocks:
+    """Removes the locks that a killed restic has left, as when an increment gives way to a restore."""
+
+    def __init__(self) -> None:
+        self._job = Job(Outcome[None])
+
+    def remove(self, node: Node) -> None:
+        self._job.reap("an abandoned lock stays in the repository")
+        if self._job.is_due:
+            self._job.wait_for(_UNLOCK_EVERY_S)
+            if (restic := node.restic()).abandoned_notes():
+                self._job.start(restic.remove_abandoned_locks)
+
+
 class _ContinuousBackups:
     """Keeps their child process running while there is a window."""
 
@@ -233,6 +248,7 @@ _CONTINUOUS: Final = _ContinuousBackups()
 TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     publish_due_times,
     _CONTINUOUS.supervise,
+    _AbandonedLocks().remove,
     load_deferred_dumps,
     publish_restore_points,
     take_due_backups,

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import itertools
 import os
 import re
+import secrets
 import shlex
 import shutil
 import signal
@@ -26,6 +28,7 @@ from manor.backup import history
 from manor.backup.config import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
 from manor.backup.model import BackupFailed, BackupSnapshot
 from manor.delivery.project_section import MountRecord
+from manor.kernel.files import locked_directory, remove_tree
 from manor.kernel.process import set_parent_death_signal
 from manor.model.backup_status import FailureCause
 from manor.volumes.pin import VolumePin
@@ -34,6 +37,7 @@ BACKUP_TAG: Final = "manor"
 QUERY_WITHIN_S: Final = 120.0
 LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
+_LOCK_NOTE: Final = "locking-"
 _BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
 _SSH_OUTPUT: Final = "subprocess ssh: "  # restic's prefix for banners and warnings as well as errors
@@ -318,15 +322,42 @@ class Restic:
     ) -> bytes:
         """Run a command that needs a lock: remove stale ones, and wait for those of other nodes."""
         deadline = None
-        while True:
-            try:
-                return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
-            except BackupFailed as error:
-                if error.cause != "locked" or (deadline is not None and time.monotonic() > deadline):
-                    raise
-            time.sleep(0 if deadline is None else 2)
-            deadline = deadline or time.monotonic() + self._lock_within_s
-            self.run(["unlock"])
+        with self._noting_lock():
+            while True:
+                try:
+                    return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
+                except BackupFailed as error:
+                    if error.cause != "locked" or (deadline is not None and time.monotonic() > deadline):
+                        raise
+                time.sleep(0 if deadline is None else 2)
+                deadline = deadline or time.monotonic() + self._lock_within_s
+                self.run(["unlock"])
+
+    @contextlib.contextmanager
+    def _noting_lock(self) -> Iterator[None]:
+        """Hold a note during a command that locks the repository. It stays unless the command succeeds."""
+        note = self._directory / f"{_LOCK_NOTE}{secrets.token_hex(8)}"
+        with contextlib.ExitStack() as held:
+            with contextlib.suppress(OSError):  # the disk may be full
+                note.mkdir()
+                held.enter_context(locked_directory(note))
+            yield
+            remove_tree(note)
+
+    def abandoned_notes(self) -> list[Path]:
+        """Return the notes of this node's commands that were killed or have failed, and so may have left a lock."""
+        abandoned = []
+        for note in self._directory.glob(f"{_LOCK_NOTE}*"):
+            with contextlib.suppress(OSError), locked_directory(note, fcntl.LOCK_EX | fcntl.LOCK_NB):
+                abandoned.append(note)
+        return abandoned
+
+    def remove_abandoned_locks(self) -> None:
+        """Remove the locks of this node's ended commands. Other nodes take them for live ones for 30 minutes."""
+        notes = self.abandoned_notes()
+        self.run(["unlock"])
+        for note in notes:
+            remove_tree(note)
 
     def run(
         self,
