@@ -11,6 +11,7 @@ from manor.deployment.execute.verifier import verify_services
 from manor.model.cluster_actions import MoveReplicatedVolume
 from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volume_operations.submission import OperationFailed
 from manor.volume_operations.verify import warn_unless_ready, working_services
@@ -131,8 +132,17 @@ def _run(access: VolumeAccess, plan: MovePlan) -> None:
         wait_for_volumes(access.agent, plan.replicated, access.say, target=target)
 
 
+def _take_increments(access: VolumeAccess, copies: list[Step]) -> None:
+    """Back up the latest files at the source. A copy has new ctimes, so no later increment shows how old they are."""
+    keys = {step.volume for step in copies}
+    pins = [pin for key, pin in access.pins().items() if key in keys]
+    if sources := {pin.host for pin in pins if pin.continuous is not None and not pin.continuous.is_wal}:
+        BackupNodes(access).catch_up(copies[0].volume.partition("/")[0], sources)
+
+
 def _copy(access: VolumeAccess, plan: MovePlan) -> None:
     target = plan.request.target
+    _take_increments(access, plan.copies)
     if not access.operations.are_available(plan.copies):
         legacy.move(access, {step.volume: step.source for step in plan.copies}, target)
         return
