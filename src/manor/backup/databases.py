@@ -77,14 +77,23 @@ def processes(container: Record, server: Server) -> list[int]:
 
 def is_starting(container: Record) -> bool:
     """Return whether a PostgreSQL in the container takes no connections yet. An image need not have `pg_isready`."""
-    for pid in processes(container, POSTGRES):
-        with (
-            contextlib.suppress(OSError),
-            closing_fd(open_beneath_no_symlinks(f"/proc/{pid}/cwd", "postmaster.pid", os.O_NONBLOCK)) as file,
-        ):
-            if os.read(file, _PID_FILE_BYTES_MAX).split()[-1:] in ([b"starting"], [b"standby"]):
-                return True
-    return False
+    states = (_read_pid_file(pid).split()[-1:] for pid in processes(container, POSTGRES))
+    return any(state in ([b"starting"], [b"standby"]) for state in states)
+
+
+def is_single_user(pid: int) -> bool:
+    """Return whether a PostgreSQL takes no connections at all, as in `initdb`. It then writes its PID with a minus."""
+    return _read_pid_file(pid).startswith(b"-")
+
+
+def _read_pid_file(pid: int) -> bytes:
+    """Return the `postmaster.pid` of a running PostgreSQL, or nothing."""
+    with (
+        contextlib.suppress(OSError),
+        closing_fd(open_beneath_no_symlinks(f"/proc/{pid}/cwd", "postmaster.pid", os.O_NONBLOCK)) as file,
+    ):
+        return os.read(file, _PID_FILE_BYTES_MAX)
+    return b""
 
 
 def dump_form(head: bytes) -> str:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, TypeVar
 from urllib.parse import quote, unquote
 
 import msgspec
@@ -32,6 +32,8 @@ from manor.kernel.files import locked_directory, remove_tree
 from manor.kernel.process import set_parent_death_signal
 from manor.model.backup_status import FailureCause
 from manor.volumes.pin import VolumePin
+
+_Line = TypeVar("_Line")
 
 BACKUP_TAG: Final = "manor"
 QUERY_WITHIN_S: Final = 120.0
@@ -295,6 +297,16 @@ class Restic:
         output = self.run(["stats", "--json", "--no-lock", "--mode=restore-size", id], within_s=TRANSFER_WITHIN_S)
         stats = msgspec.json.decode(output, type=_Stats)
         return stats.total_size + stats.total_file_count * _BLOCK_BYTES // 2
+
+    def list_files(self, id: str, kind: type[_Line], visit: Callable[[_Line], None]) -> None:
+        """Call `visit` with each line of `restic ls`. The first describes the snapshot itself."""
+
+        def read(lines: IO[bytes]) -> None:
+            for line in lines:
+                if line.endswith(b"\n"):  # or restic was killed
+                    visit(msgspec.json.decode(line, type=kind))
+
+        self.run(["ls", "--json", "--no-lock", "--", id], within_s=TRANSFER_WITHIN_S, read=read)
 
     def locks(self, within_s: float = QUERY_WITHIN_S) -> set[str]:
         return set(self.run(["list", "locks", "--no-lock", "--quiet"], within_s=within_s).decode().split())

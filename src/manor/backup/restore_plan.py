@@ -12,7 +12,7 @@ import msgspec
 
 from manor.backup import sets
 from manor.backup.choice.candidates import VolumeBackups, continuous_candidates
-from manor.backup.choice.chooser import choose, latest_point
+from manor.backup.choice.chooser import choose, point_in_force
 from manor.backup.choice.shortfalls import describe_shortfalls
 from manor.backup.choice.uncovered import UnsavedContent, describe_nearest_moments
 from manor.backup.continuous.model import Listing
@@ -79,8 +79,7 @@ class ClusterFacts:
 
     def published_point(self, key: str, snapshot: BackupSnapshot) -> PublishedPoint | None:
         """Return that restore point with its cluster."""
-        points = self._points_of(key, snapshot.volume)
-        return latest_point(published for published in points if published.cluster in (self.id, snapshot.cluster))
+        return point_in_force(self._points_of(key, snapshot.volume), self.id, snapshot)
 
     def _points_of(self, *keys: str) -> list[PublishedPoint]:
         """Return the published restore points of these volumes, and the one in the first volume's pin."""

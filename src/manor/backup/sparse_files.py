@@ -79,15 +79,14 @@ def _plan_streaming(restic: Restic, snapshot: BackupSnapshot, length: int) -> Do
     streamed = []
     other_bytes = 0
 
-    def read(lines: IO[bytes]) -> None:
+    def add(file: _Listed) -> None:
         nonlocal other_bytes
-        for file in (msgspec.json.decode(line, type=_Listed) for line in lines if line.endswith(b"\n")):
-            if file.type == "file" and file.size >= LARGE_BYTES and _is_plain(file.path):
-                streamed.append(file)
-            else:
-                other_bytes += file.size
+        if file.type == "file" and file.size >= LARGE_BYTES and _is_plain(file.path):
+            streamed.append(file)
+        else:
+            other_bytes += file.size
 
-    restic.run(["ls", "--json", "--no-lock", "--", snapshot.id], within_s=TRANSFER_WITHIN_S, read=read)
+    restic.list_files(snapshot.id, _Listed, add)
     needed = min(length, other_bytes + (snapshot.size or 0))
     return Download(needed_bytes=needed, may_have_holes=True, streamed=tuple(streamed))
 

@@ -21,7 +21,7 @@ def choose(volume: VolumeBackups, at: int | None) -> Choice:
         live_pin = volume.pin if volume.is_live and chosen.cluster == volume.cluster else None
         refuse_unsaved_content(chosen, volume.snapshots, volume.continuous, at, live_pin)
         refuse_gap(chosen, volume.snapshots, volume.continuous, min(at, volume.asked_at), live_pin)
-    published = latest_point(one for one in volume.points if one.cluster in (volume.cluster, chosen.cluster))
+    published = point_in_force(volume.points, volume.cluster, chosen)
     if published is None or (at is not None and at < published.point.generation):
         return newest
     if at is None and published.point.is_replaced:
@@ -30,6 +30,11 @@ def choose(volume: VolumeBackups, at: int | None) -> Choice:
         chosen, volume.offer_point(published.point, chosen.cluster), published.point, published.cluster
     )
     return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings])
+
+
+def point_in_force(points: Iterable[PublishedPoint], cluster: str, snapshot: BackupSnapshot) -> PublishedPoint | None:
+    """Return the latest restore point in this cluster, or in the one that took a snapshot."""
+    return latest_point(one for one in points if one.cluster in (cluster, snapshot.cluster))
 
 
 def latest_point(points: Iterable[PublishedPoint]) -> PublishedPoint | None:

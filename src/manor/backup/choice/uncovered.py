@@ -29,16 +29,14 @@ def refuse_unsaved_content(
 
     `snapshots` are the volume's. `pin` is that of the live volume, whose content may have no backup at all.
     """
-    known = _beginnings(chosen, listing)
-    volume_ids = {
-        origin: snapshot.volume_id for snapshot in known for origin in (*snapshot.earlier_origins, snapshot.origin)
-    }
-    if pin is not None and (known or chosen.is_continuous):
+    known = _known_backups(chosen, snapshots, listing)
+    continuous = [snapshot for snapshot in known if snapshot.is_continuous]
+    volume_ids = {origin: one.volume_id for one in continuous for origin in (*one.earlier_origins, one.origin)}
+    if pin is not None and (continuous or chosen.is_continuous):
         volume_ids |= dict.fromkeys((*pin.earlier_origins, pin.origin), pin.id)
     origin = max((origin for origin in volume_ids if chosen.generation < origin <= at), default=None)
     if origin is None:
         return
-    known += _scheduled(chosen, snapshots)
     following = min((snapshot for snapshot in known if snapshot.origin >= origin), key=attrgetter("time"), default=None)
     if following is not None and following.time <= at:  # it was passed over for a reason of its own
         return
@@ -66,7 +64,7 @@ def refuse_gap(
     needed = at - 999 if at == _end_of_second(at) else at  # `manor backup list` shows the last second, whole or not
     if chosen.replay is None or chosen.replay.moment is None or chosen.replay.moment >= needed:
         return
-    known = (*_beginnings(chosen, listing), *_scheduled(chosen, snapshots))
+    known = _known_backups(chosen, snapshots, listing)
     following = min((snapshot.time for snapshot in known if snapshot.time > at), default=None)
     if following is None and pin is None:
         return
@@ -80,13 +78,13 @@ def refuse_gap(
     )
 
 
-def _beginnings(chosen: BackupSnapshot, listing: Listing) -> list[BackupSnapshot]:
-    beginnings = moments.beginnings(listing.of_volume(chosen.volume))
-    return [snapshot for snapshot in beginnings if snapshot.cluster == chosen.cluster]
-
-
-def _scheduled(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> list[BackupSnapshot]:
-    return [snapshot for snapshot in snapshots if snapshot.cluster == chosen.cluster and not snapshot.is_continuous]
+def _known_backups(
+    chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot], listing: Listing
+) -> list[BackupSnapshot]:
+    """Return the backups of the chosen one's cluster, each dated at the first moment that it can restore."""
+    scheduled = (snapshot for snapshot in snapshots if not snapshot.is_continuous)
+    known = (*moments.beginnings(listing.of_volume(chosen.volume)), *scheduled)
+    return [snapshot for snapshot in known if snapshot.cluster == chosen.cluster]
 
 
 def describe_nearest_moments(refusal: UnsavedContent, plan_at: Callable[[int], object]) -> str:

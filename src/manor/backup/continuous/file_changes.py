@@ -14,11 +14,10 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import cached_property
 from pathlib import PurePosixPath
-from typing import IO, Final
+from typing import Final
 
 import msgspec
 
-from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import BackupFailed
 from manor.backup.restic import Restic
 from manor.backup.snapshot_trees import SnapshotTrees
@@ -71,17 +70,16 @@ class SnapshotFiles:
     def top(self) -> ListedFile:
         directories = {"": ListedFile(children=[])}
 
-        def read(lines: IO[bytes]) -> None:
-            for file in (msgspec.json.decode(line, type=ListedFile) for line in lines if line.endswith(b"\n")):
-                siblings = directories[file.path.rpartition("/")[0]].children
-                if file.type == "dir":
-                    file.children = []
-                    directories[file.path] = file
-                if file.type and siblings is not None:  # the first line describes the snapshot
-                    file.path = ""
-                    siblings.append(file)
+        def add(file: ListedFile) -> None:
+            siblings = directories[file.path.rpartition("/")[0]].children
+            if file.type == "dir":
+                file.children = []
+                directories[file.path] = file
+            if file.type and siblings is not None:
+                file.path = ""
+                siblings.append(file)
 
-        self._restic.run(["ls", "--json", "--no-lock", "--", self._snapshot], within_s=TRANSFER_WITHIN_S, read=read)
+        self._restic.list_files(self._snapshot, ListedFile, add)
         if f"/{TOP}" not in directories:
             raise BackupFailed("other", f"the snapshot {self._snapshot[:8]} has no files")
         return directories[f"/{TOP}"]

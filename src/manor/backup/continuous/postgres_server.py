@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from manor.backup import dumps
 from manor.backup.continuous import wal_files
-from manor.backup.databases import POSTGRES
+from manor.backup.databases import POSTGRES, is_single_user
 from manor.backup.inside import containers_using
 from manor.backup.model import Target
 from manor.backup.split_databases import outside_parts
@@ -33,21 +33,13 @@ def find_server(target: Target) -> PostgresServer | None:
             continue
         for process in running_servers(container):
             directory = process.directory_below(target.path) if process.engine.name == POSTGRES.name else None
-            if directory is None or _is_single_user(target, directory):
+            if directory is None or is_single_user(process.pid):
                 continue
             if (control := wal_files.read_control(target.path, directory)).is_in_production:
                 return PostgresServer(container, directory, control)
             if wal_files.is_standby(target.path, directory):
                 raise CannotStream("it is a standby; to leave it out, give its volume `x-manor: { backup: false }`")
     return None
-
-
-def _is_single_user(target: Target, directory: str) -> bool:
-    """Return whether the server takes no connections at all, as in `initdb`. It then writes its PID with a minus."""
-    try:
-        return wal_files.read_small_file(target.path, f"{directory}/postmaster.pid").startswith(b"-")
-    except FileNotFoundError:
-        return False
 
 
 def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
