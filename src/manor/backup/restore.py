@@ -83,11 +83,11 @@ def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
     if snapshot.method == STORED:
         size = loaded = stored.unpacked_size(node, snapshot)
     else:
-        size = plan_download(node.restic(), snapshot).needed_bytes
+        plan = plan_download(node.restic(), snapshot)
+        size = plan.needed_bytes
         loaded = snapshot.size or size
-    if snapshot.later_files is not None:
-        restic = node.restic()
-        size += max(0, restic.restored_size(snapshot.later_files.snapshot) - restic.restored_size(snapshot.id))
+        if snapshot.later_files is not None:
+            size += max(0, node.restic().restored_size(snapshot.later_files.snapshot) - plan.length)
     if snapshot.replay is not None:
         size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
     return size + loaded if snapshot.is_dump else size

@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 import subprocess
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Final
@@ -46,17 +46,19 @@ class Download:
     needed_bytes: int  # on disk, at the peak
     may_have_holes: bool
     streamed: tuple[_Listed, ...] = ()
+    length: int = 0  # of its files, with their holes
 
 
 def plan_download(restic: Restic, snapshot: BackupSnapshot) -> Download:
     """Compare the length of a snapshot's files with the space that they took. Raises BackupFailed."""
     length = restic.restored_size(snapshot.id)
+    whole = Download(needed_bytes=length, may_have_holes=False, length=length)
     if snapshot.is_dump:
-        return Download(needed_bytes=length, may_have_holes=False)
+        return whole
     if snapshot.size is None:  # an older release has taken it
-        return Download(needed_bytes=length, may_have_holes=True)
+        return replace(whole, may_have_holes=True)
     if length < 2 * snapshot.size + LARGE_BYTES:
-        return Download(needed_bytes=length, may_have_holes=length > snapshot.size + _NOISE_BYTES)
+        return replace(whole, may_have_holes=length > snapshot.size + _NOISE_BYTES)
     return _plan_streaming(restic, snapshot, length)
 
 
@@ -88,7 +90,7 @@ def _plan_streaming(restic: Restic, snapshot: BackupSnapshot, length: int) -> Do
 
     restic.list_files(snapshot.id, _Listed, add)
     needed = min(length, other_bytes + (snapshot.size or 0))
-    return Download(needed_bytes=needed, may_have_holes=True, streamed=tuple(streamed))
+    return Download(needed_bytes=needed, may_have_holes=True, streamed=tuple(streamed), length=length)
 
 
 def _is_plain(path: str) -> bool:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from msgspec.structs import replace
 
@@ -30,7 +31,7 @@ def continuous_candidates(listing: Listing, at: int | None, pins: Mapping[str, V
     return [*moments.candidates(listing, at), *moments.before_departures(listing, at, arrivals)]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class VolumeBackups:
     """What is known of one volume name."""
 
@@ -44,9 +45,13 @@ class VolumeBackups:
     now: int
     asked_at: int  # the nodes have uploaded what they had at this time
 
+    @cached_property
+    def _traced(self) -> list[BackupSnapshot]:
+        return history.trace(self.snapshots, self.cluster, self.pin, self.now)
+
     def offer(self, at: int | None) -> list[BackupSnapshot]:
         """Return the candidates for a moment, or for the latest state."""
-        return self._completed(history.trace(self.snapshots, self.cluster, self.pin, self.now), at)
+        return self._completed(self._traced, at)
 
     def offer_point(self, point: RestorePoint, cluster: str) -> list[BackupSnapshot]:
         """Return the candidates among which is the one that an earlier restore has used, from `cluster`'s backups."""
@@ -56,7 +61,7 @@ class VolumeBackups:
 
     def later_than(self, chosen: BackupSnapshot, at: int) -> list[BackupSnapshot]:
         """Return the usable backups of the same volume after a moment, oldest first."""
-        own = [one for one in self.offer(None) if (one.cluster, one.volume_id) == (chosen.cluster, chosen.volume_id)]
+        own = [one for one in self._traced if (one.cluster, one.volume_id) == (chosen.cluster, chosen.volume_id)]
         later = (one for one in own if one.time > at and not one.stale and not one.spare)
         return sorted(later, key=lambda one: (one.time, one.sequence))
 

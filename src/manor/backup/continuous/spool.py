@@ -45,7 +45,7 @@ class Spool:
         self.piece = piece
         self.inode = inode
         self.unlogged: UnloggedFiles | None = None
-        self._flushed: _State | None = None
+        self._flushed: Piece | None = None
 
     @classmethod
     def create(cls, parent: Path, stream: Stream, start: int, inode: int) -> Spool:
@@ -123,7 +123,7 @@ class Spool:
 
     def flush(self, piece: Piece) -> None:
         """Make the content up to the end of `piece` survive a power loss."""
-        first = self._file(0 if self._flushed is None else self._flushed.piece.end)
+        first = self._file(0 if self._flushed is None else self._flushed.end)
         for segment in self._segments():
             if segment >= first:
                 with segment.open("rb") as file:
@@ -131,11 +131,11 @@ class Spool:
         sync_directory(self.directory / WAL_DIRECTORY)
         state = _State(piece=piece, inode=self.inode, boot_id=boot_id(), unlogged=self.unlogged)
         write_whole(self.directory / _STATE_FILE, msgspec.json.encode(state), mode=0o600, durable=True)
-        self._flushed = state
+        self._flushed = piece
 
     def flush_changes(self) -> None:
         """Flush unless only time has passed."""
-        if self._flushed is None or replace(self._flushed.piece, until=self.piece.until) != self.piece:
+        if self._flushed is None or replace(self._flushed, until=self.piece.until) != self.piece:
             self.flush(self.piece)
 
     def drop_before(self, position: int) -> None:
