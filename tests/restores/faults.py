@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from manor.backup.continuous.streamer import CATCH_UP_FILE
+from manor.backup.continuous.catch_up import CATCH_UP_FILE
 from manor.kernel import process
 from tests.restores.clients import now_ms
 from tests.restores.site import DATA, REPOSITORY_NODE, VOLUMES

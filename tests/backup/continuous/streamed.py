@@ -27,11 +27,11 @@ from tests.waiting import NODE_ERRORS, wait_until
 SERVICE = """
 import sys
 from pathlib import Path
-from manor.backup.continuous import increments, service, span_summary, streamer
+from manor.backup.continuous import base, increments, service, span_summary, streamer
 from tests.backup.places import node_at
 service.TICK_S = 0.2
 service.FIRST_INCREMENT_AFTER_S = 0
-streamer._RETRY_AFTER_S = span_summary._RETRY_AFTER_S = 1
+base._RETRY_AFTER_S = streamer._RETRY_AFTER_S = span_summary._RETRY_AFTER_S = 1
 exec(sys.argv[2])
 service.run(node_at(Path(sys.argv[1])))
 """

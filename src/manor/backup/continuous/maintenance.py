@@ -9,9 +9,11 @@ from itertools import islice
 from typing import Final
 
 from manor.backup.continuous import increments, retention, second_copy
+from manor.backup.continuous.base import NEW_BASE_FILE
+from manor.backup.continuous.catch_up import CATCH_UP_FILE
 from manor.backup.continuous.model import BASE, Listing
 from manor.backup.continuous.repository import list_continuous
-from manor.backup.continuous.streamer import CATCH_UP_FILE, NEW_BASE_FILE, SPOOLS
+from manor.backup.continuous.streamer import SPOOLS
 from manor.backup.leader_contact import is_cut_off
 from manor.backup.node import Node
 from manor.kernel.files import remove_tree

@@ -11,44 +11,36 @@ import secrets
 import shutil
 import time
 from collections import deque
-from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from manor.backup.continuous import unlogged_files, wal_files
-from manor.backup.continuous.base import take_base
+from manor.backup.continuous.base import BaseTaker
+from manor.backup.continuous.catch_up import CatchUp
 from manor.backup.continuous.forks import take_fork
-from manor.backup.continuous.jobs import Job, Outcome
-from manor.backup.continuous.model import Base, Piece, Stream
+from manor.backup.continuous.model import Piece, Stream
 from manor.backup.continuous.postgres_server import CannotStream, PostgresServer, describe_refusal, find_server, inspect
 from manor.backup.continuous.receiver import Receiver
 from manor.backup.continuous.second_copy import Sender
 from manor.backup.continuous.spool import Diverged, Spool
 from manor.backup.continuous.stream_checks import has_same_layout, is_of_copy, keep_settings
 from manor.backup.continuous.uploader import Uploader
-from manor.backup.drill_lock import find_request
 from manor.backup.inside import Ended
-from manor.backup.model import Target, has_passed
+from manor.backup.model import Target
 from manor.backup.node import Node, now_ms
-from manor.backup.pending_swap import is_being_replaced
 from manor.model.backup_status import BackupFailure
 from manor.shell.statuses import NO_SHELL, UNAVAILABLE
 from manor.volumes.pin import VolumePin
 
 SPOOLS: Final = "streams"  # in a volume's private directory
-CATCH_UP_FILE: Final = "catch-up"  # likewise: a restore waits until the repository is up to date, and this is gone
-NEW_BASE_FILE: Final = "new-base"  # likewise: `manor backup now` asks for one
-_BASE_EVERY_MS: Final = 86_400_000
 _FREE_BYTES_MIN: Final = 512 << 20
 _LOOK_EVERY_MIN_S: Final = 0.2
 _LOOK_EVERY_MAX_S: Final = 30.0
 _RETRY_AFTER_S: Final = 60.0
 _REFUSED_MAX_S: Final = 30.0
 _STALLED_AFTER_S: Final = 30.0
-_CAUGHT_UP_WITHIN_S: Final = 5.0
 
 
 class Streamer:
@@ -72,13 +64,13 @@ class Streamer:
         self._uploader: Uploader | None = None
         self._sender: Sender | None = None
         self._receiver: Receiver | None = None
-        self._base_job = Job(Outcome[Base])
+        self._bases = BaseTaker(node, key)
         self._failure: BackupFailure | None = None
         self._server_ends: deque[tuple[int, int]] = deque(maxlen=600)  # times and positions not yet received
         self._look_at = 0.0
         self._look_every_s = _LOOK_EVERY_MIN_S
         self._refused_since: float | None = None
-        self._catch_up: tuple[int, float] | None = None
+        self._catch_up = CatchUp(self._directory)
         if self._ended and self._ended[-1].spool.stream.repository == node.config().repository_identity:
             self._adopt(self._ended.pop())
 
@@ -88,7 +80,7 @@ class Streamer:
 
     @property
     def is_taking_base(self) -> bool:
-        return self._base_job.is_running
+        return self._bases.is_running
 
     @property
     def stream_id(self) -> str:
@@ -136,11 +128,11 @@ class Streamer:
             self._connect(target, pin)
         if self._uploader is not None and self._sender is not None:
             self._sender.tick(0 if self._uploader.uploaded is None else self._uploader.uploaded.end)
-            self._take_bases(self._uploader)
+            self._take_bases(self._uploader.spool)
             self._uploader.spool.flush_changes()
             self._upload(self._uploader)
         elif self.is_idle:
-            (self._directory / CATCH_UP_FILE).unlink(missing_ok=True)
+            self._catch_up.end()
 
     def _adopt(self, uploader: Uploader) -> None:
         self._uploader = uploader
@@ -149,8 +141,7 @@ class Streamer:
     def _end_stream(self, cause: str = "") -> None:
         """End the stream. With a cause, the writes until the next base are a gap."""
         self._disconnect()
-        self._base_job.cancel()
-        self._base_job.wait_for(0)
+        self._bases.reset()
         self._server_ends.clear()
         if self._uploader is not None:
             self._uploader.finish()
@@ -310,58 +301,17 @@ class Streamer:
 
     # The repository.
 
-    def _take_bases(self, uploader: Uploader) -> None:
-        spool = uploader.spool
-        request = self._directory / NEW_BASE_FILE
-        if (outcome := self._base_job.collect()) is not None:
-            self._base_job.wait_for(0 if outcome.failure is None else _RETRY_AFTER_S)
-            self._failure = outcome.failure or self._failure
-            if outcome.result is not None:
-                self._failure = None
-                request.unlink(missing_ok=True)
-                spool.piece = replace(spool.piece, bases=self._recent_bases(spool.piece.bases, outcome.result))
-        if self._base_job.is_running and find_request(self._node, self._key) is not None:  # a restore waits
-            self._base_job.cancel()
-        last = spool.piece.bases[-1] if spool.piece.bases else None
-        is_due = last is None or (has_passed(_BASE_EVERY_MS, last.time, now_ms()) and spool.piece.end > last.end)
-        is_receiving = self._receiver is not None and self._receiver.has_received
-        is_wanted = (is_due or request.exists()) and is_receiving
-        if is_wanted and self._base_job.is_due and not is_being_replaced(self._node, self._key):
-            self._base_job.start(partial(take_base, self._node, spool.stream))
-
-    def _recent_bases(self, bases: Sequence[Base], new: Base) -> tuple[Base, ...]:
-        """Return the bases that the window needs, which includes the last one before it."""
-        horizon = new.time - int(1000 * (self._node.config().window_s or 0)) - _BASE_EVERY_MS
-        first = max((index for index, base in enumerate(bases) if base.time <= horizon), default=0)
-        return *bases[first:], new
+    def _take_bases(self, spool: Spool) -> None:
+        outcome = self._bases.collect(spool)
+        self._failure = None if outcome.result is not None else outcome.failure or self._failure
+        self._bases.tick(spool, is_receiving=self._receiver is not None and self._receiver.has_received)
 
     def _upload(self, uploader: Uploader) -> None:
         piece = uploader.spool.piece
         uploader.collect()
-        uploader.start_if_due(is_forced=self._is_catching_up(uploader))
+        uploader.start_if_due(is_forced=self._catch_up.follow(uploader, self._ended))
         if (stored := self.stored) is not None:
             self.protected_until = piece.until if uploader.is_complete else stored.until
-
-    def _is_catching_up(self, uploader: Uploader) -> bool:
-        """Return whether a restore waits for an upload of the stream as it is now, and end its request after that."""
-        request = self._directory / CATCH_UP_FILE
-        if self._catch_up is None:
-            if not request.exists():
-                return False
-            self._catch_up = now_ms(), time.monotonic()
-            for waiting in (*self._ended, uploader):  # the repository may be back
-                waiting.try_again()
-        piece = uploader.spool.piece
-        wanted, since = self._catch_up
-        if piece.until < wanted and time.monotonic() - since > _CAUGHT_UP_WITHIN_S:  # it receives no more
-            wanted = piece.until
-            self._catch_up = wanted, since
-        is_done = not piece.bases or (uploader.uploaded is not None and uploader.uploaded.until >= wanted)
-        if uploader.has_just_failed or (is_done and not self._ended):
-            self._catch_up = None
-            request.unlink(missing_ok=True)
-            return False
-        return not is_done and piece.until >= wanted
 
     def close(self) -> None:
         self._disconnect()

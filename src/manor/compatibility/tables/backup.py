@@ -15,6 +15,8 @@ CHANGES = Changes(
         "backup.choice.shortfalls:release_of": "backup.restore_plan:release_of",
         "backup.choice.shortfalls:with_later_files": "backup.choice.candidates:with_later_files",
         "backup.continuous.later_files:add_later_files": "compatibility.retired.unused.backup:add_later_files",
+        "backup.continuous.streamer:CATCH_UP_FILE": "backup.continuous.catch_up:CATCH_UP_FILE",
+        "backup.continuous.streamer:NEW_BASE_FILE": "backup.continuous.base:NEW_BASE_FILE",
         "backup.daemon:is_due": "backup.due:is_due",
         "backup.databases:require_loaded": "compatibility.retired.unused.backup:require_loaded",
         "backup.databases:shell": "shell:shell_command",
