@@ -5,7 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.restore_plan import RestoreRequest, plan_restore, restored_releases
+from manor.backup.restore_facts import RestoreRequest
+from manor.backup.restore_plan import plan_restore
+from manor.backup.restore_records import restored_releases
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
 from manor.deployment.execute import migrations

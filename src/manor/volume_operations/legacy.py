@@ -15,11 +15,7 @@ from collections.abc import Callable, Mapping
 
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request, Response
-from manor.backup.restore_plan import (
-    ClusterFacts,
-    RestorePlan,
-    RestoreStep,
-)
+from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreStep
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.cluster_actions import PinVolume, PinVolumeForDump, RenewVolumeLock

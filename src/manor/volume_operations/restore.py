@@ -14,17 +14,10 @@ from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous.moments import with_all_wal
 from manor.backup.history import format_moment
 from manor.backup.model import STORED
-from manor.backup.restore_plan import (
-    ClusterFacts,
-    NoBackup,
-    RestorePlan,
-    RestoreRequest,
-    RestoreStep,
-    chosen_backups,
-    describe_step,
-    is_selected,
-    restored_releases,
-)
+from manor.backup.restore_description import describe_step
+from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
+from manor.backup.restore_plan import NoBackup
+from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.config.errors import ManorError
 from manor.http.agent_clock import cluster_time
 from manor.model.responses import NodeInfo

@@ -10,7 +10,9 @@ from manor.backup.continuous import moments, retention
 from manor.backup.continuous.model import BASE, Base, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
 from manor.backup.protocol import Response
-from manor.backup.restore_plan import RestoreRequest, chosen_backups, describe_step, restored_releases
+from manor.backup.restore_description import describe_step
+from manor.backup.restore_facts import RestoreRequest
+from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.cli.data.backup_restore import parse_time
 from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError

@@ -8,12 +8,19 @@ from manor.backup.choice.candidates import VolumeBackups
 from manor.backup.choice.newest import Choice, find_newest
 from manor.backup.choice.uncovered import refuse_gap, refuse_unsaved_content
 from manor.backup.history import UnclearChoice, age_order, format_time, short_id
-from manor.backup.model import BackupSnapshot, PublishedPoint, is_future
+from manor.backup.model import STORED, BackupSnapshot, PublishedPoint, is_future
 from manor.volumes.pin import RestorePoint, VolumePin
 
 
 def choose(volume: VolumeBackups, at: int | None) -> Choice:
     """Return the backup of a moment, or the newest that the operator has not rejected. Raises UnclearChoice."""
+    choice = _choose_valid(volume, at)
+    if choice.snapshot is None:
+        return choice
+    return Choice(choice.snapshot, [*choice.warnings, *_compare_with_files(choice.snapshot, volume.offer(None))])
+
+
+def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
     newest = find_newest(volume.offer(at), volume.cluster, volume.pin, at, volume.now)
     if (chosen := newest.snapshot) is None:
         return newest
@@ -76,3 +83,28 @@ def _is_rejected(
     if preferred is not None and newest.sequence and preferred.cluster == newest.cluster == cluster:
         return age_order(newest) > age_order(preferred)
     return point.backup_ts < newest.time < point.generation
+
+
+def _compare_with_files(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapshot]) -> list[str]:
+    """Return a warning that names the files' backup, if a dump was chosen and may lack something.
+
+    Raises UnclearChoice if it certainly does: the last off-site backup has found more than a database.
+    """
+
+    def order(snapshot: BackupSnapshot) -> tuple[int, int]:
+        return snapshot.time, snapshot.sequence
+
+    earlier = [other for other in snapshots if other.cluster == chosen.cluster and order(other) <= order(chosen)]
+    off_site = [other for other in earlier if other.method != STORED and not other.stale and not other.is_continuous]
+    last_two = sorted(off_site, key=order)[-2:]
+    if not chosen.is_dump or [other.spare for other in last_two] != [True, False]:
+        return []
+    spare, backup = last_two
+    files = spare if backup.is_dump else backup
+    remedy = f"`--snapshot {short_id(files)}` restores all of its files as of {format_time(files.time)}"
+    if files is spare:
+        return [f"the dump of {chosen.volume} has only what its command wrote; {remedy}"]
+    raise UnclearChoice(
+        f"{chosen.volume} has more than a database, but its newest backup is a dump; {remedy},"
+        f" and `--snapshot {short_id(chosen)}` only the database"
+    )

@@ -8,7 +8,7 @@ from functools import partial
 
 from manor.backup.history import UnclearChoice
 from manor.backup.protocol import Request
-from manor.backup.restore_plan import is_selected
+from manor.backup.restore_facts import is_selected
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.data.backup_restore import parse_time, restore

@@ -16,7 +16,7 @@ from manor.backup.continuous import moments
 from manor.backup.history import THIS_CLUSTER, format_time, short_id
 from manor.backup.model import STORED, BackupSnapshot
 from manor.backup.protocol import Request
-from manor.backup.restore_plan import is_selected
+from manor.backup.restore_facts import is_selected
 from manor.cli.confirmation import confirm
 from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context

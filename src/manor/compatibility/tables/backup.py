@@ -12,7 +12,7 @@ CHANGES = Changes(
     names={
         "backup.choice.shortfalls:moment_of": "compatibility.retired.unused.backup:moment_of",
         "backup.choice.shortfalls:refuse_replaced": "backup.choice.chooser:refuse_replaced",
-        "backup.choice.shortfalls:release_of": "backup.restore_plan:release_of",
+        "backup.choice.shortfalls:release_of": "backup.restore_records:release_of",
         "backup.choice.shortfalls:with_later_files": "backup.choice.candidates:with_later_files",
         "backup.continuous.later_files:add_later_files": "compatibility.retired.unused.backup:add_later_files",
         "backup.continuous.streamer:CATCH_UP_FILE": "backup.continuous.catch_up:CATCH_UP_FILE",
@@ -32,6 +32,10 @@ CHANGES = Changes(
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
         "backup.restore:SWAP_WITHIN_S": "backup.pending_swap:SWAP_WITHIN_S",
         "backup.restore:is_being_replaced": "backup.pending_swap:is_being_replaced",
+        "backup.restore_plan:chosen_backups": "backup.restore_records:chosen_backups",
+        "backup.restore_plan:describe_step": "backup.restore_description:describe_step",
+        "backup.restore_plan:release_of": "backup.restore_records:release_of",
+        "backup.restore_plan:restored_releases": "backup.restore_records:restored_releases",
         "backup.restore_points:list_points": "compatibility.retired.unused.backup:list_points",
     },
     members={
