@@ -86,7 +86,10 @@ def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, r
 
 @pytest.mark.parametrize("servers", [None, *OTHER_VERSIONS])
 def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_base(machine, node, request, servers):  # noqa: F811
-    database = Streamed(machine, node, request, servers=servers)
+    start = POSTGRES.format(options="--wal-segsize=1").replace(
+        "exec gosu", "busybox chmod u+r *; exec gosu"
+    )  # new ctimes
+    database = Streamed(machine, node, request, start, servers=servers)
     database.start_service()
     database.wait_until_covered()
     database.query("alter system set statement_timeout = 77000")

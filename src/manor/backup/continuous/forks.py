@@ -6,6 +6,7 @@ The restore leaves a note on the node. Functions raise OSError.
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -13,10 +14,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup.continuous import unlogged_files
-from manor.backup.continuous.model import Fork, Stream
+from manor.backup.continuous import unlogged_files, wal_files
+from manor.backup.continuous.model import Fork, Stream, segment_name
 from manor.backup.continuous.unlogged_files import UnloggedFiles
-from manor.backup.continuous.wal_files import has_segment
 from manor.backup.journal import logging_errors
 from manor.backup.model import BackupSnapshot, Replay, Restored, Target
 from manor.backup.node import now_ms
@@ -26,12 +26,12 @@ from manor.volumes.pin import VolumePin
 from manor.volumes.replaced import replaced_contents
 
 _NOTE_FILE: Final = "fork.json"  # in a volume's private directory
-_MARKER: Final = ascii("PG_VERSION")  # nothing writes to it, and no copy has its ctime
+_RECORD_BYTES: Final = 64  # of a checkpoint record, which has its checksum and time there
 
 
 class _Note(msgspec.Struct, frozen=True, kw_only=True):
     fork: Fork
-    timeline: int
+    record: bytes  # the beginning of the fork's checkpoint, which no other history has
     unlogged: UnloggedFiles  # as they were staged
 
 
@@ -63,7 +63,19 @@ def _describe(staged: DataDirectory, base: str, replay: Replay) -> _Note:
         checkpoint=control.checkpoint,
         staged_at=now_ms(),
     )
-    return _Note(fork=fork, timeline=control.timeline, unlogged=unlogged_files.survey(staged.volume, staged.path))
+    unlogged = unlogged_files.survey(staged.volume, staged.path)
+    return _Note(fork=fork, record=_read_record(staged, control.checkpoint), unlogged=unlogged)
+
+
+def _read_record(directory: DataDirectory, position: int) -> bytes:
+    """Return the WAL at a position of the present timeline. Raises FileNotFoundError if that is gone."""
+    control = directory.control
+    if (sizes := wal_files.read_sizes(directory.volume, directory.path, control)) is None:
+        raise FileNotFoundError("the database has no WAL")
+    segment_bytes, _ = sizes
+    name = segment_name(control.timeline, position, segment_bytes)
+    with wal_files.opened(directory.volume, f"{directory.path}/pg_wal/{name}") as file:
+        return os.pread(file, _RECORD_BYTES, position % segment_bytes)
 
 
 def take_fork(
@@ -76,13 +88,11 @@ def take_fork(
     file = private / _NOTE_FILE
     try:
         note = msgspec.json.decode(file.read_bytes(), type=_Note)
+        record = _read_record(DataDirectory(target.path, stream.directory), note.fork.checkpoint)
     except (FileNotFoundError, msgspec.MsgspecError):
         return None, found
-    is_that_copy = found.settings.get(_MARKER, 0) == note.unlogged.settings.get(_MARKER)
-    if not is_that_copy:  # the swap may be yet to come
-        return None, found
+    if record != note.record or not wal_files.has_segment(target.path, stream, note.fork.position):
+        return None, found  # the swap may be yet to come
     file.unlink()
-    if note.timeline != stream.timeline or not has_segment(target.path, stream, note.fork.position):
-        return None, found
     swapped_at = max((pin.began_at, note.fork.staged_at, *replaced_contents(target.path).values()))
     return replace(note.fork, time=swapped_at, release=pin.fill.release if pin.fill else ""), note.unlogged
