@@ -7,6 +7,7 @@ import sqlite3
 import subprocess
 import sys
 import tarfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
@@ -366,13 +367,36 @@ def test_the_lock_of_a_backup_that_has_given_way_is_removed(node, monkeypatch):
     job = Job(Outcome[bytes])
     job.start(lambda: restic.run_unlocking(["backup", "--stdin"], stream=lambda _: signal.pause()))
     try:
-        wait_until(restic.locks, "the backup's lock")
+        [lock] = wait_until(restic.locks, "the backup's lock")
+        pid = msgspec.json.decode(restic.run(["cat", "lock", "--no-lock", "--quiet", lock]))["pid"]
         assert restic.abandoned_notes() == []
     finally:
         job.cancel()
-    assert restic.locks()
+    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "init to reap restic")
+    assert restic.locks() == {lock}
     task = daemon._AbandonedLocks()
     wait_until(lambda: task.remove(node) or not restic.abandoned_notes(), "the daemon")
     assert restic.locks() == set()
     take.back_up(node, KEY)
     assert restic.abandoned_notes() == []
+
+
+@pytest.mark.slow
+def test_a_backup_does_not_wait_for_a_lock_that_was_released_as_it_began(node, monkeypatch):
+    listed = node.directory.with_name("repository") / "locks" / ("a" * 64)
+    listed.symlink_to("released")
+    run = Restic.run
+    durations_s = []
+
+    def run_once_with_it(restic, words, **options):
+        started_at = time.monotonic()
+        try:
+            return run(restic, words, **options)
+        finally:
+            durations_s.append(time.monotonic() - started_at)
+            listed.unlink(missing_ok=True)
+
+    monkeypatch.setattr(Restic, "run", run_once_with_it)
+    node.restic().run_unlocking(["backup", "--tag=marked", str(node.config_file)])
+    assert max(durations_s) < 40, "restic 0.14 by itself tries for 90 s"
+    assert (len(node.restic().tagged("marked")), node.restic().locks()) == (1, set())

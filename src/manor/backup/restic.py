@@ -40,6 +40,10 @@ QUERY_WITHIN_S: Final = 120.0
 LOCK_WITHIN_S: Final = 120.0
 SOME_FILES_UNREAD: Final = 3
 _LOCK_NOTE: Final = "locking-"
+_UNLOCK: Final = ("unlock",)
+_RESTARTS_MAX: Final = 3
+_WATCH_EVERY_S: Final = 0.2
+_VANISHED_LOCK: Final = re.compile(rb"Load\(<lock/.*retrying.*(?:does not exist|no such file)")
 _BLOCK_BYTES: Final = 4096
 _STACK_FRAME: Final = re.compile(r"(?m)^\S+\n\t\S+:\d+$\n?")
 _SSH_OUTPUT: Final = "subprocess ssh: "  # restic's prefix for banners and warnings as well as errors
@@ -88,6 +92,10 @@ class RepositoryDamaged(BackupFailed):
     def __init__(self, finding: str) -> None:
         remedy = "see `A damaged repository` in the backup reference"
         super().__init__("other", f"the repository is damaged (restic: {finding.strip()[:200]}); {remedy}")
+
+
+class _LockVanished(Exception):
+    """restic has listed a lock that was released before it could read it."""
 
 
 class Listed(msgspec.Struct):
@@ -337,13 +345,29 @@ class Restic:
         with self._noting_lock():
             while True:
                 try:
-                    return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
+                    if stream is not None:  # it would be written before a restart
+                        return self.run(words, within_s=TRANSFER_WITHIN_S, prepare=prepare, stream=stream)
+                    return self._run_restarting(words, TRANSFER_WITHIN_S, prepare)
                 except BackupFailed as error:
                     if error.cause != "locked" or (deadline is not None and time.monotonic() > deadline):
                         raise
                 time.sleep(0 if deadline is None else 2)
                 deadline = deadline or time.monotonic() + self._lock_within_s
-                self.run(["unlock"])
+                self._run_restarting(_UNLOCK)
+
+    def _run_restarting(
+        self, words: Sequence[str], within_s: float = QUERY_WITHIN_S, prepare: Callable[[], None] | None = None
+    ) -> bytes:
+        """Run a command, and start it again if another releases a lock that it is about to read.
+
+        Before 0.17, restic goes on trying to read that lock for 45 s.
+        """
+        for _ in range(_RESTARTS_MAX):
+            with contextlib.suppress(_LockVanished):
+                return self.run(words, within_s=within_s, prepare=prepare, is_restartable=True)
+            if words != _UNLOCK:  # it may have taken its own by then
+                self._run_restarting(_UNLOCK)
+        return self.run(words, within_s=within_s, prepare=prepare)
 
     @contextlib.contextmanager
     def _noting_lock(self) -> Iterator[None]:
@@ -367,7 +391,7 @@ class Restic:
     def remove_abandoned_locks(self) -> None:
         """Remove the locks of this node's ended commands. Other nodes take them for live ones for 30 minutes."""
         notes = self.abandoned_notes()
-        self.run(["unlock"])
+        self._run_restarting(_UNLOCK)
         for note in notes:
             remove_tree(note)
 
@@ -380,10 +404,11 @@ class Restic:
         stream: Callable[[IO[bytes]], None] | None = None,
         discards_output: bool = False,
         read: Callable[[IO[bytes]], None] | None = None,
+        is_restartable: bool = False,
     ) -> bytes:
         """Return restic's output, unless `read` takes it.
 
-        `prepare` runs in the child process, and `stream` writes its input.
+        `prepare` runs in the child process, and `stream` writes its input. `is_restartable` is for `_run_restarting`.
         """
 
         def before_exec() -> None:
@@ -416,6 +441,8 @@ class Restic:
                 sink.close()
                 if read is not None:
                     _read_output(child, read, within_s)
+                if is_restartable:
+                    _wait_unless_lock_vanishes(child, errors, within_s)
                 child.wait(within_s)
             except subprocess.TimeoutExpired:  # since 0.17, restic retries most errors for 15 minutes
                 raise _failure_of_retries(errors, within_s) from None
@@ -454,6 +481,18 @@ class Restic:
                     "RESTIC_PASSWORD": repository.key,
                 },
             )
+
+
+def _wait_unless_lock_vanishes(child: subprocess.Popen[bytes], errors: IO[bytes], within_s: float) -> None:
+    """Wait for restic to exit. Raises _LockVanished, TimeoutExpired."""
+    deadline = time.monotonic() + within_s
+    while child.poll() is None:
+        if _VANISHED_LOCK.search(os.pread(errors.fileno(), _BLOCK_BYTES, 0)):
+            raise _LockVanished
+        if time.monotonic() > deadline:
+            raise subprocess.TimeoutExpired(child.args, within_s)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(_WATCH_EVERY_S)
 
 
 def _write_input(child: subprocess.Popen[bytes], stream: Callable[[IO[bytes]], None], sink: IO[bytes]) -> None:
