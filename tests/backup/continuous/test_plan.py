@@ -7,17 +7,21 @@ import pytest
 from msgspec.structs import replace
 
 from manor.backup.continuous import moments, retention
-from manor.backup.continuous.model import BASE, Base, Listing, Piece, Settings, Stream
+from manor.backup.continuous.model import BASE, Base, Fork, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
-from manor.backup.protocol import Response
+from manor.backup.model import Replay
+from manor.backup.protocol import Request, Response
 from manor.backup.restore_description import describe_step
 from manor.backup.restore_facts import RestoreRequest
+from manor.backup.restore_plan import NoBackup
 from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.cli.data.backup_restore import parse_time
 from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
+from manor.features import Feature
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
+from manor.volume_operations import backup_nodes
 from manor.volume_operations.later_changes import plan_without_later_changes
 from manor.volume_operations.release_times import moment_before
 from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
@@ -444,6 +448,41 @@ def test_the_plan_the_list_and_the_check_agree_on_lost_settings(is_lost):
     assert moments.candidates(listing, 16 * HOUR)[0].replay.settings_until == (9 * HOUR if is_lost else None)
     text = "\n".join(describe_spans(moments.spans(listing), "own", {}, lambda _: {}))
     assert ("moments after 1970-01-01T09:00:00Z may get older settings" in text) == is_lost
+
+
+def restored_at_21(**fields):
+    """Return a stream and its successor, whose first base is of hour 23, with the pin of that."""
+    old = create(DATA, "a", HOUR)
+    new = begin_generation(old, Event.FILLED, "a", 21 * HOUR)
+    known = {"stream": "s", "base": "s-5.", "settings": "", "position": 1200, "checkpoint": 1210}
+    fork = Fork(**known | fields, staged_at=20 * HOUR, time=21 * HOUR, release="v0")
+    child = streamed("t", 12, 30, new, bases=[23])
+    child.pieces[:] = [replace(piece, stream=replace(piece.stream, fork=fork)) for piece in child.pieces]
+    return joined(streamed("s", 5, 20, old), child), new
+
+
+def test_a_moment_before_the_first_base_of_restored_content_uses_the_base_that_it_came_from():
+    listing, new = restored_at_21()
+    cluster = facts([], {DATA: new}, continuous=listing)
+    before, after = (plan(cluster, at=hour * HOUR).steps[0].snapshot for hour in (22, 24))
+    assert (before.id, before.generation, before.time, before.release) == ("s-5.", new.generation, 22 * HOUR, "v0")
+    assert before.replay.parent == Replay(stream="s", redo=500, consistent=501, end=1200)
+    assert (before.replay.stream, before.replay.redo, before.replay.consistent) == ("t", 1200, 1211)
+    assert (after.id, after.replay.parent) == ("t-23.", None)
+    assert [span.since // HOUR for span in moments.spans(remaining(listing, 30, 20))] == [5, 21]
+
+    needed = [backup_nodes._needed_feature(Request(operation="measure", snapshot=one)) for one in (before, after)]
+    assert needed == [Feature.FORKED_REPLAYS, Feature.CONTINUOUS_BACKUPS]
+
+
+@pytest.mark.parametrize("lost", ["s-5.", "s11", "t12", "settings"])
+def test_that_moment_is_refused_if_the_repository_lacks_a_part(lost):
+    listing, new = restored_at_21(settings="settings" if lost == "settings" else "")
+    for snapshots in (listing.pieces, listing.bases):
+        snapshots[:] = [one for one in snapshots if one.id != lost]
+    with pytest.raises((UnclearChoice, NoBackup)):
+        plan(facts([], {DATA: new}, continuous=listing), at=22 * HOUR)
+    assert moments.spans(listing)[-1].since == 23 * HOUR
 
 
 def test_increments_are_thinned_with_age():

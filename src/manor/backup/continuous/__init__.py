@@ -10,7 +10,7 @@ for a backup. There are four kinds of snapshot:
 - an *increment* is a backup of any other volume, taken when that has changed.
 
 A restore cuts the WAL at the requested moment and puts it into the base, where PostgreSQL replays it; see
-`../timelines.py`.
+`../timelines.py`. Until the restored database has a base of its own, that one serves its stream too; see `forks.py`.
 
 Start at `service.py` for what a node does, and at `moments.py` and `replay.py` for a restore.
 """
