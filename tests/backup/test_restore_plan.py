@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from manor.backup.choice.facts import ClusterFacts, RestoreRequest
 from manor.backup.history import UnclearChoice, expired
 from manor.backup.model import RECOVERY_WITHIN_MS, STORED, BackupSnapshot, PublishedPoint
 from manor.backup.protocol import Response
 from manor.backup.restore_description import describe_step
-from manor.backup.restore_facts import ClusterFacts, RestoreRequest
 from manor.backup.restore_plan import NoBackup, plan_restore
 from manor.backup.restore_records import chosen_backups
 from manor.cli.data import backup

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.restore_facts import RestoreRequest
+from manor.backup.choice.facts import RestoreRequest
 from manor.backup.restore_plan import plan_restore
 from manor.backup.restore_records import restored_releases
 from manor.cli.data import volumes

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -12,16 +14,18 @@ from msgspec.structs import replace
 
 from manor.backup import damage, deferred, dumps, isolated, logins, stored
 from manor.backup.content_check import check_staged
-from manor.backup.continuous.forks import noting_fork
+from manor.backup.continuous.forks import note_fork
 from manor.backup.continuous.later_files import bring_to_moment
+from manor.backup.continuous.model import Fork
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
 from manor.backup.continuous.unlogged_files import install_settings
 from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.journal import logging_errors
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
-from manor.backup.node import Node
+from manor.backup.node import Node, now_ms
 from manor.backup.sparse_files import download, plan_download
 from manor.backup.staged_server import prepare_database
+from manor.backup.timelines import DataDirectory
 from manor.kernel.files import remove_tree, write_whole
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.volumes.attached import RUNTIME_DIRECTORY
@@ -121,6 +125,33 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
     return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest))
 
 
+@contextlib.contextmanager
+def _noting_fork(private: Path, snapshot: BackupSnapshot, restored: Restored) -> Iterator[None]:
+    """Record where a staged database has left the stream that it is restored from, if it does so in the block.
+
+    A restore that itself crosses a fork gets no note, so no moment needs more than two streams.
+    """
+    replay = snapshot.replay
+    if replay is None or replay.parent is not None or restored.recovery is None:
+        yield
+        return
+    staged = DataDirectory(restored.data, restored.recovery.directory)
+    base_timeline = staged.control.timeline
+    yield
+    with logging_errors("the moments before the next base will be a gap"):
+        control = staged.control
+        if control.timeline != base_timeline and staged.has_settings:
+            fork = Fork(
+                stream=replay.stream,
+                base=snapshot.id,
+                settings=replay.settings,
+                position=staged.fork_position(),
+                checkpoint=control.checkpoint,
+                staged_at=now_ms(),
+            )
+            note_fork(private, staged.volume, staged.path, fork)
+
+
 def read_notes(target: Target) -> StagedNotes:
     """Return what the last restore has done to the volume's database."""
     try:
@@ -160,7 +191,7 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
                 deferred.keep(target, snapshot, scratch)
                 node.update_status(key, load_failure=None)
                 raise DumpDeferred
-            with noting_fork(directory, snapshot, restored):
+            with _noting_fork(directory, snapshot, restored):
                 notes = prepare(node, target, snapshot, restored, is_drill=False)
             write_whole(data.with_name(_NOTES_FILE), msgspec.json.encode(notes))
             if scratch == on_disk:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from manor.backup.choice.facts import ClusterFacts, RestoreStep
 from manor.backup.history import format_moment, format_time, short_id
 from manor.backup.model import STORED
-from manor.backup.restore_facts import ClusterFacts, RestoreStep
 from manor.client.tables import span_ms
 from manor.volumes.space import Space, format_size
 

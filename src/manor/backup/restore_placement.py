@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+from manor.backup.choice.facts import ClusterFacts, RestoreRequest
 from manor.backup.model import BackupSnapshot
-from manor.backup.restore_facts import ClusterFacts, RestoreRequest
 
 
 def place_volumes(

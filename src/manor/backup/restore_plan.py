@@ -11,12 +11,12 @@ import msgspec
 
 from manor.backup.choice.candidates import VolumeBackups
 from manor.backup.choice.chooser import choose
+from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.backup.choice.project import compare_volumes, complete_chosen_sets, with_continuous_backups
 from manor.backup.choice.uncovered import UnsavedContent, describe_nearest_moments
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time
 from manor.backup.model import END_OF_TIME_MS, STORED, BackupSnapshot, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
-from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.backup.restore_placement import place_volumes
 from manor.config.errors import ManorError
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest
 from manor.backup.model import BackupSnapshot
-from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreRequest
 from manor.model.views.events import Period
 from manor.volumes.pin import VolumePin
 

@@ -3,7 +3,8 @@
 After a crash recovery it would write other WAL under names that the user's archive and standbys already have.
 
 The server replays its `pg_wal`, which ends at the position to restore, and finds nothing more in the archive.
-It gets no `recovery_target_lsn`: without a backup label, it refuses a target before the end of `pg_wal`.
+It gets no `recovery_target_lsn`. Without a backup label, a base is consistent only at the end of `pg_wal`: PostgreSQL
+11, 15 and 18 exit at an earlier target, with "requested recovery stop point is before consistent recovery point".
 """
 
 from __future__ import annotations

@@ -10,10 +10,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.backup.choice.facts import is_selected
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
 from manor.backup.model import STORED, BackupFailed, BackupSnapshot
 from manor.backup.protocol import Request, Response
-from manor.backup.restore_facts import is_selected
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature

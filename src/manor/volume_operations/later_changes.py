@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep
 from manor.backup.history import UnclearChoice, format_moment
 from manor.backup.model import END_OF_TIME_MS, BackupSnapshot
 from manor.backup.protocol import Request
-from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep
 from manor.backup.restore_plan import NoBackup, plan_or_advise, plan_without_advice
 from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes

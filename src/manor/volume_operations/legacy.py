@@ -13,9 +13,9 @@ import tarfile
 import tempfile
 from collections.abc import Callable, Mapping
 
+from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreStep
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import Request, Response
-from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreStep
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.cluster_actions import PinVolume, PinVolumeForDump, RenewVolumeLock

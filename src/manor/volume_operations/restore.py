@@ -10,12 +10,12 @@ from dataclasses import dataclass
 import msgspec
 from msgspec.structs import replace
 
+from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous.moments import with_all_wal
 from manor.backup.history import format_moment
 from manor.backup.model import STORED
 from manor.backup.restore_description import describe_step
-from manor.backup.restore_facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.backup.restore_plan import NoBackup
 from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.config.errors import ManorError

@@ -6,13 +6,13 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from manor.backup.choice.facts import RestoreRequest
 from manor.backup.continuous import moments, retention
 from manor.backup.continuous.model import BASE, Base, Fork, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
 from manor.backup.model import Replay
 from manor.backup.protocol import Request, Response
 from manor.backup.restore_description import describe_step
-from manor.backup.restore_facts import RestoreRequest
 from manor.backup.restore_plan import NoBackup
 from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.cli.data.backup_restore import parse_time

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from manor.backup import sets
 from manor.backup.choice.candidates import continuous_candidates
+from manor.backup.choice.facts import ClusterFacts, RestoreRequest, is_selected
 from manor.backup.choice.shortfalls import describe_shortfalls
 from manor.backup.history import format_time
 from manor.backup.model import BackupSnapshot
-from manor.backup.restore_facts import ClusterFacts, RestoreRequest, is_selected
 from manor.client.tables import span_ms
 
 

@@ -5,9 +5,7 @@ The restore leaves a note on the node. Functions raise OSError.
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -17,10 +15,7 @@ from msgspec.structs import replace
 from manor.backup.continuous import unlogged_files, wal_files
 from manor.backup.continuous.model import Fork, Stream, segment_name
 from manor.backup.continuous.unlogged_files import UnloggedFiles
-from manor.backup.journal import logging_errors
-from manor.backup.model import BackupSnapshot, Replay, Restored, Target
-from manor.backup.node import now_ms
-from manor.backup.timelines import DataDirectory
+from manor.backup.model import Target
 from manor.kernel.files import write_whole
 from manor.volumes.pin import VolumePin
 from manor.volumes.replaced import replaced_contents
@@ -35,46 +30,21 @@ class _Note(msgspec.Struct, frozen=True, kw_only=True):
     unlogged: UnloggedFiles  # as they were staged
 
 
-@contextlib.contextmanager
-def noting_fork(private: Path, snapshot: BackupSnapshot, restored: Restored) -> Iterator[None]:
-    """Record where a staged database has left the stream that it is restored from, if it does so in the block.
-
-    A restore that itself crosses a fork gets no note, so no moment needs more than two streams.
-    """
-    replay = snapshot.replay
-    if replay is None or replay.parent is not None or restored.recovery is None:
-        yield
-        return
-    staged = DataDirectory(restored.data, restored.recovery.directory)
-    base_timeline = staged.control.timeline
-    yield
-    with logging_errors("the moments before the next base will be a gap"):
-        if staged.control.timeline != base_timeline and staged.has_settings:
-            write_whole(private / _NOTE_FILE, msgspec.json.encode(_describe(staged, snapshot.id, replay)))
+def note_fork(private: Path, volume: Path, directory: str, fork: Fork) -> None:
+    """Record the fork of a staged database."""
+    record = _read_record(volume, directory, fork.checkpoint)
+    note = _Note(fork=fork, record=record, unlogged=unlogged_files.survey(volume, directory))
+    write_whole(private / _NOTE_FILE, msgspec.json.encode(note))
 
 
-def _describe(staged: DataDirectory, base: str, replay: Replay) -> _Note:
-    control = staged.control
-    fork = Fork(
-        stream=replay.stream,
-        base=base,
-        settings=replay.settings,
-        position=staged.fork_position(),
-        checkpoint=control.checkpoint,
-        staged_at=now_ms(),
-    )
-    unlogged = unlogged_files.survey(staged.volume, staged.path)
-    return _Note(fork=fork, record=_read_record(staged, control.checkpoint), unlogged=unlogged)
-
-
-def _read_record(directory: DataDirectory, position: int) -> bytes:
+def _read_record(volume: Path, directory: str, position: int) -> bytes:
     """Return the WAL at a position of the present timeline. Raises FileNotFoundError if that is gone."""
-    control = directory.control
-    if (sizes := wal_files.read_sizes(directory.volume, directory.path, control)) is None:
+    control = wal_files.read_control(volume, directory)
+    if (sizes := wal_files.read_sizes(volume, directory, control)) is None:
         raise FileNotFoundError("the database has no WAL")
     segment_bytes, _ = sizes
     name = segment_name(control.timeline, position, segment_bytes)
-    with wal_files.opened(directory.volume, f"{directory.path}/pg_wal/{name}") as file:
+    with wal_files.opened(volume, f"{directory}/pg_wal/{name}") as file:
         return os.pread(file, _RECORD_BYTES, position % segment_bytes)
 
 
@@ -88,7 +58,7 @@ def take_fork(
     file = private / _NOTE_FILE
     try:
         note = msgspec.json.decode(file.read_bytes(), type=_Note)
-        record = _read_record(DataDirectory(target.path, stream.directory), note.fork.checkpoint)
+        record = _read_record(target.path, stream.directory, note.fork.checkpoint)
     except (FileNotFoundError, msgspec.MsgspecError):
         return None, found
     if record != note.record or not wal_files.has_segment(target.path, stream, note.fork.position):

@@ -6,9 +6,9 @@ import math
 import sys
 from functools import partial
 
+from manor.backup.choice.facts import is_selected
 from manor.backup.history import UnclearChoice
 from manor.backup.protocol import Request
-from manor.backup.restore_facts import is_selected
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.data.backup_restore import parse_time, restore

@@ -11,12 +11,12 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.backup import history
+from manor.backup.choice.facts import is_selected
 from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous import moments
 from manor.backup.history import THIS_CLUSTER, format_time, short_id
 from manor.backup.model import STORED, BackupSnapshot
 from manor.backup.protocol import Request
-from manor.backup.restore_facts import is_selected
 from manor.cli.confirmation import confirm
 from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context

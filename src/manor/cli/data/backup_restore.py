@@ -8,9 +8,9 @@ import re
 from datetime import date, datetime, time, timedelta
 from typing import Final
 
+from manor.backup.choice.facts import RestoreRequest
 from manor.backup.history import format_fraction, format_moment
 from manor.backup.model import END_OF_TIME_MS
-from manor.backup.restore_facts import RestoreRequest
 from manor.cli.data.fencing import confirm_and_fence
 from manor.client.snapshot import ClusterSnapshot
 from manor.config.units import parse_duration
