@@ -202,7 +202,8 @@ def test_a_project_gives_the_recorded_release(node, name):
     published = node.releases.text("shop", "v2").decode()
     assert ORIGIN.sub("", published) == ORIGIN.sub("", recorded(name).decode())
     origin = check_metadata(recorded(name), name)["origin"]
-    expected = {key: origin[key] for key in origin.keys() - {"deployer", "deployed_at"}}
+    # The digest of the guarantees changes with manor's rules, so that the next deployment lists them.
+    expected = {key: origin[key] for key in origin.keys() - {"deployer", "deployed_at", "guarantees"}}
     assert expected.items() <= node.releases.metadata("shop", "v2")["origin"].items()
 
 
