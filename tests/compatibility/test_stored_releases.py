@@ -185,6 +185,10 @@ def node(tmp_path, monkeypatch):
     return node
 
 
+# The digests of the guarantees that manor's rules have changed since, so that the next deployment lists them.
+CHANGED_GUARANTEES = {"orphans": "607d1be7e8073f82"}
+
+
 def recorded(name):
     return (RECORDED / f"{name}.yaml").read_bytes()
 
@@ -202,9 +206,11 @@ def test_a_project_gives_the_recorded_release(node, name):
     published = node.releases.text("shop", "v2").decode()
     assert ORIGIN.sub("", published) == ORIGIN.sub("", recorded(name).decode())
     origin = check_metadata(recorded(name), name)["origin"]
-    # The digest of the guarantees changes with manor's rules, so that the next deployment lists them.
-    expected = {key: origin[key] for key in origin.keys() - {"deployer", "deployed_at", "guarantees"}}
-    assert expected.items() <= node.releases.metadata("shop", "v2")["origin"].items()
+    expected = {key: origin[key] for key in origin.keys() - {"deployer", "deployed_at"}}
+    if name in CHANGED_GUARANTEES:
+        expected["guarantees"] = CHANGED_GUARANTEES[name]
+    published_origin = node.releases.metadata("shop", "v2")["origin"]
+    assert {key: published_origin.get(key) for key in expected} == expected
 
 
 @pytest.mark.parametrize("name", PROJECTS)

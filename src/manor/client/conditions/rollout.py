@@ -17,7 +17,7 @@ from manor.client.conditions.settling import Attempts, CutoverWait
 from manor.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
-from manor.model.updates.ways_out import describe_ways_out
+from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.
 FIRST_RELEASE_WITHIN_S: Final = 180.0
@@ -137,7 +137,7 @@ class _Project:
             self.result = state.text
         elif unmanaged and seen.now - self._progressed_at >= REPORTED_WITHIN_S:
             yield self._describe_blockade(unmanaged)
-        elif (trouble := self._find_failed_return(role, seen.now)) is not None:
+        elif (trouble := self._give_up_return(role, seen.now)) is not None:
             yield trouble
         else:
             is_explained = self._services.is_waiting and not unmanaged
@@ -254,15 +254,12 @@ class _Project:
         remedy = f"First {unmanaged_remedy(unmanaged)}. The cluster then goes on by itself. {command} follows it."
         return Trouble(self.name, cause, remedy=remedy, is_final=True)
 
-    def _find_failed_return(self, role: RoleInfo, now: float) -> Trouble | None:
+    def _give_up_return(self, role: RoleInfo, now: float) -> Trouble | None:
         """Give up on a version that keeps crashing while an update is undone. The scheduler would try for ever."""
-        update = role.update
         own = [instance for instance in self._instances if instance.version == self.version]
-        looping = {instance.process: instance.daemon for instance in own if instance.crash_loop}
-        if update is None or update.phase is not Phase.REVERTING or not looping:
-            return None
+        looping = find_failed_return(role, own)
         is_starting = any(instance.state == "starting" for instance in own)
-        if is_starting or now - self.active_at < _EXPLAINED_AFTER_S:
+        if not looping or is_starting or now - self.active_at < _EXPLAINED_AFTER_S:
             return None
         cause = f"{self.version} does not come up again: {', '.join(sorted({*looping.values()}))} keeps crashing"
         remedy = f"The cluster keeps trying. {describe_ways_out(self.name, role)}"

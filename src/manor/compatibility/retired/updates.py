@@ -160,6 +160,14 @@ def fail_update(role: RoleRound, why: str, entries: Iterable[str] = ()) -> None:
         rollback.undo_update(role, why, list(entries) or role.failing_entries(update.target))
 
 
+def revert_update(role: RoleRound, why: str | None, entries: Iterable[str] = ()) -> None:
+    obstacle = None if why is None else rollback.volume_obstacle(role, role.state.version)
+    if obstacle is None:
+        rollback.revert_with_partners(role, why, list(entries))
+    else:
+        rollback.pause_update(role, f"{why}; it is not rolled back, because {obstacle}")
+
+
 def assess(left: LeftData | None, now: DataObservation) -> Assessment:
     data = compare(left, now)
     if data.kind is Data.CHANGED:

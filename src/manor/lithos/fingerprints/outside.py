@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel.tcp_sockets import LISTEN, address_of, port_of, read_sockets
-from manor.model.updates.data_variables import find_data_variable
+from manor.model.updates.data_variables import READABLE_SCHEMES, UNREADABLE_SCHEMES, find_data_variable
 
 _PORTS: Final = frozenset({3306, 5432, 5433, 6432, 6543, 25060})  # of PostgreSQL and MySQL, also pooled or hosted
 _UNREADABLE_PORTS: Final = frozenset({1433, 1521, 5984, 7687, 9042, 26257, 27017})  # of engines without a fingerprint
 _QUEUE_PORTS: Final = frozenset({1883, 4222, 5671, 5672, 6379, 6380, 9092})  # MQTT, NATS, AMQP, Redis, Kafka
 _URL: Final = re.compile(
-    r"(?:jdbc:)?(?P<scheme>postgres(?:ql)?|postgis|pgsql|ecto|mysql2?|trilogy|mariadb|"
-    r"(?P<unreadable>mongodb|mssql|sqlserver|oracle|libsql|cockroachdb|clickhouse|neo4j|couchdb))"
+    rf"(?:jdbc:)?(?:{READABLE_SCHEMES}|(?P<unreadable>{UNREADABLE_SCHEMES}))"
     r"(?:\+\w+)?://(?:.*@)?(?P<host>[^:/?;]*)",
     re.IGNORECASE,
 )

@@ -12,7 +12,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
-from manor.model.updates.ways_out import describe_ways_out
+from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.volume_wait import VolumeCause, VolumeWait
@@ -341,9 +341,10 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
         if not role.waits_for or role.wanted or since is None or snapshot.now - since < STUCK_AFTER_MS:
             return
         message = f"{role.version} has not started: it waits for {role.waits_for}"
-    elif update.phase is Phase.REVERTING and (looping := _find_loops(snapshot, name, update.from_)):
+    elif looping := find_failed_return(role, (one for one in snapshot.instances if one.role == name)):
         since = None if stored is None else stored.goal_ts
-        message = f"the rollback to {update.from_} does not end: {', '.join(looping)} keeps crashing"
+        daemons = ", ".join(sorted({*looping.values()}))
+        message = f"the rollback to {update.from_} does not end: {daemons} keeps crashing"
         remedy = describe_ways_out(name, role)
     elif update.is_paused_by_failure:
         since = None if stored is None else stored.paused_ts
@@ -365,11 +366,6 @@ def _stuck(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Prob
         remedy=remedy,
         command=_explain_command(snapshot, name),
     )
-
-
-def _find_loops(snapshot: HealthSnapshot, name: str, version: str) -> list[str]:
-    own = (instance for instance in snapshot.instances if (instance.role, instance.version) == (name, version))
-    return sorted({instance.daemon for instance in own if instance.crash_loop})
 
 
 def _overdue(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Problem]:

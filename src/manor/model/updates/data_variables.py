@@ -6,14 +6,18 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+# The schemes of databases' URLs, as patterns: those whose schema manor can read, and others.
+READABLE_SCHEMES: Final = "postgres(?:ql)?|postgis|pgsql|ecto|mysql2?|trilogy|mariadb"
+UNREADABLE_SCHEMES: Final = "mongodb|mssql|sqlserver|oracle|libsql|cockroachdb|clickhouse|neo4j|couchdb"
+
 _STORES: Final = (
-    "postgres(?:ql)?|postgis|pgsql|mysql2?|mariadb|mssql|sqlserver|oracle|libsql|turso|cockroachdb|clickhouse|neo4j|"
-    "couchdb|cassandra|mongo(?:db)?|dynamodb|elasticsearch|opensearch|supabase|firebase|firestore|"
+    f"{READABLE_SCHEMES}|{UNREADABLE_SCHEMES}|"
+    "turso|cassandra|mongo|dynamodb|elasticsearch|opensearch|supabase|firebase|firestore|"
     "rediss?|valkey|amqps?|rabbitmq|kafka|nats|sqs|mqtts?"
 )
 _WORDS: Final = "db|database|datasource|sql|pg(?:host|database|user|password)|connectionstrings?|broker|queue|bucket"
 _NAME: Final = re.compile(rf"(?:\A|[_.-])(?:{_STORES}|{_WORDS})(?:\Z|[_.-])", re.IGNORECASE)
-_URL: Final = re.compile(rf"jdbc:|(?:{_STORES}|ecto|trilogy|s3)(?:\+\w+)?://", re.IGNORECASE)
+_URL: Final = re.compile(rf"jdbc:|(?:{_STORES}|s3)(?:\+\w+)?://", re.IGNORECASE)
 
 
 def find_data_variable(variables: Mapping[str, str]) -> str | None:

@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from manor.model.responses import Phase, RoleInfo
+from collections.abc import Iterable
+
+from manor.model.responses import InstanceInfo, Phase, RoleInfo
+
+
+def find_failed_return(role: RoleInfo, instances: Iterable[InstanceInfo]) -> dict[str, str]:
+    """Return the old release's processes that keep crashing while an update is undone, each with its daemon."""
+    update = role.update
+    if update is None or update.phase is not Phase.REVERTING:
+        return {}
+    return {one.process: one.daemon for one in instances if one.version == update.from_ and one.crash_loop}
 
 
 def describe_ways_out(project: str, role: RoleInfo) -> str:

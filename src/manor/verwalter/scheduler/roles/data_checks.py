@@ -21,7 +21,7 @@ from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 
 _RESPONSE_WITHIN_MS: Final = 12_000
-FRESH_MS: Final = 2_000  # between two observations of a slow start
+FRESH_MS: Final = 2_000  # an observation this recent is not repeated
 
 
 def follow_data(role: RoleRound) -> None:
@@ -64,14 +64,15 @@ def confirm_by_observation(role: RoleRound, decider: Update | Watch) -> bool:
     return check.count - bool(check.pending) >= decider.awaited_observation
 
 
-def observe_regularly(role: RoleRound, rest_ms: int = FRESH_MS) -> None:
-    """Request an observation once the last one is this old."""
+def observe_regularly(role: RoleRound, rest_ms: int = 0) -> None:
+    """Request an observation once the last one is this old, and no longer fresh."""
     check = role.state.data_check
     if check is None or check.pending:
         return
-    if role.now >= check.observed_ts + rest_ms:
+    due_at = check.observed_ts + max(rest_ms, FRESH_MS)
+    if role.now >= due_at:
         request_observation(role)
-    role.wake(check.observed_ts + rest_ms)
+    role.wake(due_at)
 
 
 def has_changed_since(role: RoleRound, version: str) -> bool:

@@ -26,7 +26,7 @@ from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.settings import find_setting
 from manor.model.updates.states import UpdateState, clear_fault, enter_state, is_replaceable
 from manor.verwalter.scheduler.roles import rollback
-from manor.verwalter.scheduler.roles.data_checks import FRESH_MS, confirm_by_observation, observe_regularly
+from manor.verwalter.scheduler.roles.data_checks import confirm_by_observation, observe_regularly
 
 # Once a rollback is ruled out, the time between two observations grows to this share of the update's age.
 _REST_SHARE: Final = 0.1
@@ -129,7 +129,7 @@ def _keep(role: RoleRound, update: Update, fault: Fault, faults: Sequence[Fault]
     )
     is_deadline_open = data.kind is Data.WORKING and role.now < fault.due_ts
     rest_ms = 0 if is_deadline_open else int((role.now - update.started_ts) * _REST_SHARE)
-    observe_regularly(role, max(FRESH_MS, rest_ms))
+    observe_regularly(role, rest_ms)
 
 
 def _is_overdue(role: RoleRound, update: Update, daemon: str, since: int) -> bool:

@@ -99,7 +99,7 @@ def _supersede_failed_update(role: RoleRound, version: str) -> None:
         if version_key(version) > version_key(incoming):
             slots.force_kept_update(role, state.update, f"replaced by {version}")
     elif state.update.is_paused_by_failure and rollback.volume_obstacle(role, state.version) is not None:
-        _force_version(role, actions.ForceVersion(role=role.name, version=incoming))
+        slots.force_kept_update(role, state.update, f"replaced by {version}")
 
 
 def _force_version(role: RoleRound, action: actions.ForceVersion) -> str:
@@ -149,7 +149,7 @@ def _revert(role: RoleRound, _action: actions.Revert) -> str:
     if update.phase is Phase.REVERTING:
         raise ActionRefused("the update is being rolled back already")
     source = role.state.slots[update.source].version
-    rollback.revert_update(role, None)
+    rollback.revert_with_partners(role, None)
     return f"back to {source}"
 
 

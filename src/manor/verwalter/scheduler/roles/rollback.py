@@ -42,7 +42,7 @@ def roll_back(role: RoleRound) -> None:
     update = role.state.update
     if update is not None and not (update.rollback and update.phase is Phase.SWITCHED):
         if update.phase is not Phase.REVERTING and not update.rollback:
-            revert_update(role, None)
+            revert_with_partners(role, None)
         return
     for member in [role, *(one for one in role.partners if one.state.version == role.state.version)]:
         if member.state.update is not None and member.state.phase is Phase.SWITCHED:
@@ -93,7 +93,7 @@ def undo_update(role: RoleRound, why: str, entries: Sequence[str]) -> None:
         role.state.restart_error = why
         slots.finish(role, update.source)
     else:
-        revert_update(role, why, entries)
+        revert_with_partners(role, why, entries)
 
 
 def describe_dead_volumes(role: RoleRound) -> str:
@@ -125,7 +125,7 @@ def pause_update(role: RoleRound, why: str) -> None:
     role.say(f"update paused: {why}")
 
 
-def revert_update(role: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
+def revert_with_partners(role: RoleRound, why: str | None, entries: Sequence[str] = ()) -> None:
     """Undo the running update, and those of the role's partners. `why` is None if an operator asked for it."""
     partners = _updating_partners(role)
     _revert(role, why, entries)

@@ -22,21 +22,32 @@ from manor.verwalter.scheduler.roles.data_checks import has_changed_since
 def note_shared_failure(role: RoleRound) -> None:
     """Compare the old release's failures with those of the one that is being rolled back, or has just been."""
     state = role.state
-    if state.update is not None and state.update.phase is Phase.REVERTING:
-        version = state.slots[state.update.target].version
-        is_shared = version in state.failed and _starts_alike(role, state.update, state.failed[version])
+    update = state.update
+    if update is not None and update.phase is Phase.REVERTING:
+        version = state.slots[update.target].version
     elif state.watch is not None:
         version = state.watch.verdict.version
-        is_shared = _serves_alike(role, state.watch)
     else:
         return
     failure = state.failed.get(version)
     # After a migration, the old release's failure is the new one's doing.
-    if not is_shared or failure is None or failure.is_shared or has_changed_since(role, state.version):
+    if (
+        failure is None
+        or failure.is_shared
+        or has_changed_since(role, state.version)
+        or not _fails_alike(role, failure)
+    ):
         return
     finding = f"{state.version} fails in the same way, so {version} does not count as failed"
     state.failed[version] = replace(failure, is_shared=True, reason=f"{failure.reason}; {finding}")
     role.say(finding)
+
+
+def _fails_alike(role: RoleRound, failure: Failure) -> bool:
+    update = role.state.update
+    if update is not None and update.phase is Phase.REVERTING:
+        return _starts_alike(role, update, failure)
+    return role.state.watch is not None and _serves_alike(role, role.state.watch)
 
 
 def _starts_alike(role: RoleRound, update: Update, failure: Failure) -> bool:

@@ -287,7 +287,7 @@ def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[
     if update is None:
         rollback.roll_back_to(role, fallback.version, Failure(ts=role.now, reason=reason, entries=entries))
     else:
-        rollback.revert_update(role, reason, entries)
+        rollback.revert_with_partners(role, reason, entries)
 
 
 def _find_obstacle(role: RoleRound, fallback: Fallback) -> str | None:
