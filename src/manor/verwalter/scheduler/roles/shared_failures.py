@@ -30,13 +30,10 @@ def note_shared_failure(role: RoleRound) -> None:
     else:
         return
     failure = state.failed.get(version)
+    if failure is None or failure.is_shared:
+        return
     # After a migration, the old release's failure is the new one's doing.
-    if (
-        failure is None
-        or failure.is_shared
-        or has_changed_since(role, state.version)
-        or not _fails_alike(role, failure)
-    ):
+    if has_changed_since(role, state.version) or not _fails_alike(role, failure):
         return
     finding = f"{state.version} fails in the same way, so {version} does not count as failed"
     state.failed[version] = replace(failure, is_shared=True, reason=f"{failure.reason}; {finding}")
