@@ -10,6 +10,7 @@ class Feature(StrEnum):
     """Something that a client uses and some release lacks. The values are sent to other releases: never change one."""
 
     ALLOWED_DOMAINS = "allowed-domains"  # below another project's wildcard
+    ASSETS = "assets"  # its ingress keeps those of earlier releases
     ATOMIC_SCALE = "atomic-scale"  # the action `scale` takes `counts`
     BACKUP_TOOLS = "backup-tools"  # measuring or removing a snapshot
     BACKUPS = "backups"  # off-site, and the options of roles that came with them

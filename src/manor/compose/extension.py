@@ -29,6 +29,7 @@ class _Route(DeclaredRoute, frozen=True, kw_only=True):
 
 
 class ServiceExtension(_Keys, frozen=True, kw_only=True):
+    assets: Annotated[str, "Public files that outlive their release, as DIRECTORY:URL_PATH."] = ""
     autoscale: Annotated[str | _Autoscale | None, "The range of the instance count, such as 2-10."] = None
     before_deploy: Annotated[_Command, "Runs once in the new image before the update."] = ""
     domains: Annotated[str | list[str] | None, "Names to serve over HTTPS, as NAME or NAME:PORT."] = None

@@ -13,6 +13,7 @@ from manor.compose.ports import listening_ports
 from manor.compose.scheduling import is_paced_by_readiness, only_started_daemons
 from manor.compose.service import Service
 from manor.compose.spec import ProjectSpec
+from manor.model.ingress.assets import parse_assets
 from manor.model.release import HostnameRecord, ImageSource, ServiceRecord
 
 
@@ -30,7 +31,20 @@ def daemon_record(
         min_age_once=is_paced,
         start_ahead=is_paced and "batch" not in update_options,
         hostname=hostname_record(service.project.spec, service.name, service.target.kept_hostnames),
+        assets=_assets_setting(service),
     )
+
+
+def _assets_setting(service: Service) -> str | None:
+    written = service.extension.get("assets")
+    if written in (None, ""):
+        return None
+    try:
+        directory, url_path = parse_assets(written if isinstance(written, str) else "")
+    except ValueError as error:
+        service.error(("x-manor", "assets"), str(error))
+        return None
+    return f"{directory}:{url_path or '/'}"
 
 
 def hostname_record(project: ProjectSpec, service: str, kept: Mapping[str, str]) -> HostnameRecord:

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import errno
 import os
+import posixpath
 import stat
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -93,8 +94,36 @@ def locate(image: Path, path: str, *, lower: list[Path] | None = None) -> tuple[
     lower = lower or lower_layers(image)
     if not lower:
         return image, path
+    layers, found = _resolve([image, *lower], path)
+    return layers[0][0], f"/{found}"
+
+
+def list_files(image: Path, directory: str) -> Iterator[tuple[str, Path]]:
+    """Yield the regular files below a directory of a delivered image: the path relative to that, and the file.
+
+    Symlinks lead to the directory, but none in it is followed. Raises OSError.
+    """
+    layers, top = _resolve([image, *lower_layers(image)], directory)
+    waiting = [(layers, "")]
+    while waiting:
+        layers, relative = waiting.pop()
+        for name in {name for layer, _ in layers for name in os.listdir(layer / top / relative)}:
+            inside = posixpath.join(top, relative, name)
+            try:
+                found = _layers_with(layers, inside)
+            except FileNotFoundError:  # a later layer has deleted it
+                continue
+            mode = os.lstat(found[0][0] / inside).st_mode
+            if stat.S_ISDIR(mode):
+                waiting.append((found, f"{relative}{name}/"))
+            elif stat.S_ISREG(mode):
+                yield relative + name, found[0][0] / inside
+
+
+def _resolve(layers: Sequence[Path], path: str) -> tuple[list[tuple[Path, LayerFile]], str]:
+    """Return the layers that make up a path, topmost first, and the relative path without symlinks."""
     try:
-        stacks = [[(layer, read_layer_file(layer)) for layer in (image, *lower)]]  # one for `/` and each of `names`
+        stacks = [[(layer, read_layer_file(layer)) for layer in layers]]  # one for `/` and each of `names`
     except ImageMalformed as error:
         raise OSError(errno.EINVAL, str(error)) from error
     names, remaining, links = list[str](), path.split("/")[::-1], 0
@@ -116,7 +145,7 @@ def locate(image: Path, path: str, *, lower: list[Path] | None = None) -> tuple[
         remaining += target.split("/")[::-1]
         if target.startswith("/"):
             del names[:], stacks[1:]
-    return stacks[-1][0][0], "/" + "/".join(names)
+    return stacks[-1], "/".join(names)
 
 
 def _layers_with(parents: Sequence[tuple[Path, LayerFile]], path: str) -> list[tuple[Path, LayerFile]]:

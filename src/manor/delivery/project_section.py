@@ -38,6 +38,7 @@ class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     host_network: list[str] = []  # the services with `network_mode: host`
     host_gateway: list[str] = []  # those with `host-gateway` in `extra_hosts`
     data_variable: str = ""  # the name of a variable that suggests a database or queue
+    asset_hints: list[str] = []  # the services for which a deployment has suggested `x-manor.assets`
 
 
 def read_project_section(value: object) -> ProjectSection | None:

@@ -26,7 +26,7 @@ WatchAction = Literal["auto", "rollback", "alert", "off"]
 # A release runs whatever is under these keys, which may be a user's own. `rules/releases.py` checks the role.
 _FREE_KEYS: Final = frozenset({"role", "project", "origin", "encrypted", "external_volumes", "decoded_from"})
 _FREE_SERVICE_KEYS: Final = frozenset(
-    {"empty_mounts", "source", "hostname", "volume_mounts", "seeds", "untracked_bases"}
+    {"empty_mounts", "source", "hostname", "volume_mounts", "seeds", "untracked_bases", "assets"}
 )
 # In these fields of a service, None means that the key is absent.
 _NEVER_NULL: Final = ("config", "architecture", "patient", "base_image")
@@ -71,6 +71,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         min_age_once: after one instance has reached `min-age`, the others count as soon as they are ready.
         start_ahead: while new instances wait for `min-age`, further ones start, up to one for each node.
         architecture: that of its image. Without one, it may be placed on any node.
+        assets: `DIRECTORY:URL_PATH` of its public files; see `ingress/assets.py`.
         named_volumes: the volumes that its container config mounts.
         shipped_volumes: those that start with the release's files. They have no node until they are written to.
         volume_mounts: its volumes and writable host directories, by mount point.
@@ -96,6 +97,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     architecture: str | None = None
     source: ImageSource | None = None
     hostname: HostnameRecord | None = None
+    assets: str | None = None
 
     # Only the built image can tell these.
     named_volumes: list[str] = []

@@ -20,6 +20,7 @@ from msgspec import UNSET, Struct, UnsetType
 from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.documents import convert_leniently
+from manor.model.ingress.assets import AssetSource
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.responses import NodeMode, RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
@@ -88,6 +89,7 @@ class RolePart(Struct, frozen=True, kw_only=True):
     volumes: dict[str, str] = {}  # name -> node
     unplaced: dict[str, int] = {}  # by daemon
     maintenance_services: list[str] = []
+    asset_sources: dict[str, list[AssetSource]] = {}  # by daemon: those of the releases that run, or are about to
 
     @property
     def is_deployed(self) -> bool:

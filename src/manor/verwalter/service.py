@@ -167,6 +167,7 @@ class Daemon:
             self.own_volumes.want_pins(envelope)
             self.service_map.want(applied)
             self.ingress.want(applied)
+            self.delivered.assets.want(decode_schedule(applied))
             self.certificates.domains = decode_schedule(applied).served_domains
         self.rounds.adopted(envelope)
         self.syncer.want(envelope)
@@ -266,6 +267,8 @@ class Daemon:
         self.certificates = CertificateService(replica, settings.acme)
         self.certificates.on_change.append(self.ingress.refresh)
         self.ingress.certificates = self.certificates
+        self.delivered.assets.on_change = self.ingress.refresh
+        self.ingress.assets = self.delivered.assets
         self._certificate_handlers = CertificateHandlers(self.certificates, transport)
         self.health = HealthMonitor(
             self.node, self.rounds.reports, self.queries.status, options.cantal_url, self.certificates.describe
@@ -364,6 +367,7 @@ class Daemon:
         yield "syncer", self.syncer.run()
         yield "deployer", self.deployer.run()
         yield "ingress", self.ingress.run()
+        yield "assets", self.delivered.assets.run()
         yield "own volumes", self.own_volumes.run()
         yield "applied schedule", self.applied_schedule.run()
         yield "service map", self.service_map.run()

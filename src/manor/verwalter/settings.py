@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import socket
@@ -137,6 +138,9 @@ class Ingress(_Options, frozen=True, kw_only=True):
     plan_dir: str = "../manor-ingress"  # relative to the storage directory
     runtime_dir: str = "/run/manor-ingress"
     log_dir: str = "/var/log/manor-ingress"
+
+    def plan_path(self, storage_dir: Path) -> Path:
+        return Path(os.path.normpath(storage_dir / self.plan_dir))
 
 
 class Tls(_Options, frozen=True, kw_only=True):

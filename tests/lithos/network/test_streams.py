@@ -5,7 +5,7 @@ import http.client
 import signal
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -59,6 +59,9 @@ class Handler(BaseHTTPRequestHandler):
                 self.wfile.write(part)
             self.wfile.write(b"the end" if head else OK + b"\r\nthe end")
 
+    def do_POST(self):
+        self.do_GET()
+
 
 class Site:
     """`web` runs on one node, and the ingress on another. The test serves port 81 in the first instance."""
@@ -92,18 +95,19 @@ class Site:
         self.ingress.serve(declared_routes("shop/web", SERVICE))
         wait_until(lambda: self.ingress.problems() == [])
 
-    def visit(self, paths):
+    def visit(self, paths, method="GET"):
         """Begin a request for each path. Return the futures of all that they receive."""
-        visits = [self.visitors.submit(self._receive, path) for path in paths]
+        visits = [self.visitors.submit(self._receive, path, method) for path in paths]
         wait_until(lambda: set(paths) <= set(self.server.begun))
         return visits
 
-    def _receive(self, path):
+    def _receive(self, path, method):
         upgrade = "Upgrade: websocket\r\nConnection: upgrade\r\n" if path == "/websocket" else ""
+        request = f"{method} {path} HTTP/1.{int(bool(upgrade))}"
         received = b""
         with self.ingress.network.socket(timeout=2 * PATIENCE_S) as visitor, contextlib.suppress(ConnectionResetError):
             visitor.connect(("127.0.0.1", 80))
-            visitor.sendall(f"GET {path} HTTP/1.{int(bool(upgrade))}\r\nHost: shop.test\r\n{upgrade}\r\n".encode())
+            visitor.sendall(f"{request}\r\nHost: shop.test\r\n{upgrade}\r\n".encode())
             while data := visitor.recv(65_536):
                 if upgrade:
                     visitor.sendall(b"pong")  # the client has the last word, as in a request
@@ -133,17 +137,40 @@ def lan(guest):
         yield lan
 
 
-@pytest.mark.parametrize("overlap", [False, True])
-def test_streams_hold_up_neither_the_stop_signal_nor_the_server(lan, overlap):
+def test_streams_hold_up_neither_the_stop_signal_nor_the_server_in_a_pause(lan):
     site = Site(lan, "stubborn")
     visits = site.visit(STREAMS)
     wait_until(lambda: len(read_streams(site.files)) == len(STREAMS), lambda: str(read_streams(site.files)))
     site.node.machine.kill()
     site.node.call(site.node.machine.start)
-    site.retire(overlap=overlap)
+    site.retire(overlap=False)
     wait_until(site.has_had_stop_signal, site.node.machine.describe)
     assert all(visit.result(PATIENCE_S).startswith((b"HTTP/1.1 200", b"HTTP/1.1 101")) for visit in visits)
     assert site.node.machine.states()["shop/web_1.0"] == "stopping", "it keeps its grace period"
+
+
+def test_streams_run_to_their_end_in_an_overlap(lan):
+    site = Site(lan, "stubborn")
+    visits = site.visit(STREAMS)
+    site.retire(overlap=True)
+    wait_until(site.has_had_stop_signal, site.node.machine.describe)
+    assert not wait(visits, timeout=3, return_when=FIRST_COMPLETED).done
+    site.server.finish.set()
+    assert all(visit.result(PATIENCE_S).endswith(b"the end") for visit in visits)
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_events_that_respond_to_a_post_are_a_request_like_any_other(lan, overlap):
+    site = Site(lan, "server")
+    visits = site.visit(["/events", "/events-of-cgi", "/long-head-1255"], "POST")
+    site.visit(["/silent-events"])
+    wait_until(lambda: read_streams(site.files))
+    site.retire(overlap=overlap)
+    assert not wait(visits, timeout=5, return_when=FIRST_COMPLETED).done
+    assert not site.has_had_stop_signal()
+    assert len(read_streams(site.files)) == 1
+    site.server.finish.set()
+    assert all(visit.result(PATIENCE_S).endswith(b"the end") for visit in visits)
 
 
 @pytest.mark.parametrize("overlap", [False, True])

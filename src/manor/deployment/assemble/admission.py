@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from manor.client.connection import Connection
+from manor.deployment.assemble.assets import check_assets
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.overlap_room import find_crowded_updates
 from manor.deployment.assemble.preflight import check_known_options
@@ -25,6 +26,8 @@ def admit_releases(connection: Connection, built: Sequence[BuiltRelease], review
 def _admit(connection: Connection, release: BuiltRelease, review: Review) -> BuiltRelease:
     if release.compose is not None and release.node_build is None:
         review.report(check_executables(release.compose, release))
+    if release.compose is not None:
+        review.report(check_assets(connection, release.compose, release))
     review.report(check_known_options(connection, release.spec.role))
 
     present = fetch_role(connection, release.name)

@@ -16,6 +16,7 @@ from manor.compose.parser.model import Project
 from manor.delivery.project_section import ProjectSection
 from manor.delivery.releases import without_mounts
 from manor.deployment.assemble.architectures import record_if_rebuilt
+from manor.deployment.assemble.assets import suggest_assets
 from manor.deployment.assemble.databases import database_mounts, find_start_first_databases
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.shipped_notices import counted_mounts
@@ -37,7 +38,7 @@ def finish_release(
     node_architectures: Mapping[str, str],
     read_files: ReadFiles = read_image_files,
 ) -> tuple[BuiltRelease, list[Finding]]:
-    """Return a Compose project's complete release, and a warning for each setting that it overrides.
+    """Return a Compose project's complete release, a warning for each setting that it overrides, and notices.
 
     Raises DeployFailed, ConfigError.
     """
@@ -61,7 +62,8 @@ def finish_release(
     for database in warnings:
         spec = spec.with_update_order(database, None)
     spec = record_if_rebuilt(spec, running, node_architectures)
-    return _with_base_images(release.with_spec(spec), running), list(warnings.values())
+    release, notices = suggest_assets(_with_base_images(release.with_spec(spec), running), running)
+    return release, [*warnings.values(), *notices]
 
 
 def finish_native(release: BuiltRelease) -> BuiltRelease:

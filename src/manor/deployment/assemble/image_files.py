@@ -1,12 +1,14 @@
-"""Read the scripts and settings in a built image, whether it is on this computer or on a node."""
+"""List and read the files of a built image, whether it is on this computer or on a node."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from manor.delivery.layers import read_layer_file
 from manor.delivery.source import shared_layers
 
 ReadFiles = Callable[
@@ -15,6 +17,24 @@ ReadFiles = Callable[
 
 _TEXT_BYTES_MAX: Final = 256 * 1024  # Redis's sample config has over 100 KiB
 _BINARY_BYTES_MAX: Final = 64
+
+
+class ListedFile(NamedTuple):
+    size: int
+    digest: str
+
+
+def files_below(root: Path, directory: str) -> dict[bytes, ListedFile]:
+    """Return the regular files that vagga has listed below a directory, by their paths without the first slash."""
+    from manor.delivery.manifest import read_cached_hashes
+
+    files: dict[bytes, ListedFile] = {}
+    for layer in (*shared_layers(root).values(), root):
+        deletions = read_layer_file(layer)
+        files = {path: file for path, file in files.items() if not deletions.hides(path)}
+        listed = read_cached_hashes(layer.parent / "files", os.fsencode(directory[1:] + "/"))
+        files |= {path: ListedFile(size, digest) for path, (size, _, digest) in listed.items()}
+    return files
 
 
 def read_image_files(root: Path, paths: Collection[str]) -> dict[str, bytes]:

@@ -10,8 +10,7 @@ from pathlib import Path
 from manor.compose.compiler import CompiledProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
-from manor.delivery.layers import read_layer_file
-from manor.delivery.source import shared_layers
+from manor.deployment.assemble.image_files import files_below
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease, BuiltService
 from manor.lithos.formats.container import ContainerConfig, DataVolume
@@ -117,14 +116,6 @@ def _mount_notices(
 
 def _digest_below(root: Path, config: ContainerConfig, mount_point: str) -> str | None:
     """Hash the image's files that a volume covers. None if there are none."""
-    from manor.delivery.manifest import read_cached_hashes
-
-    prefix = os.fsencode(mount_point[1:] + "/")
     hidden = {os.fsencode(path[1:]) for path in config.hidden_files}
-    files: dict[bytes, str] = {}
-    for layer in (*shared_layers(root).values(), root):
-        deletions = read_layer_file(layer)
-        files = {path: digest for path, digest in files.items() if not deletions.hides(path)}
-        files |= {path: digest for path, (_, _, digest) in read_cached_hashes(layer.parent / "files", prefix).items()}
-    covered = sorted((path, digest) for path, digest in files.items() if path not in hidden)
+    covered = sorted((path, file.digest) for path, file in files_below(root, mount_point).items() if path not in hidden)
     return hashlib.sha256(repr(covered).encode()).hexdigest()[:16] if covered else None

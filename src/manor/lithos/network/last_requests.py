@@ -1,8 +1,8 @@
-"""Decide which connections of a retiring instance hold up its stop signal, and end its streams after that.
+"""Decide which connections of a retiring instance hold up its stop signal, and which streams to end after that.
 
 Without knowing the protocol, nothing tells the end of a response from a gap in it. So lithos only chooses the moment
-of the stop signal, and leaves what is still open to the server's graceful stop. The exception is a stream, for which a
-server would wait until it is killed: one that `streams.py` knows, or a response that trickles on after its time.
+of the stop signal, and leaves what is still open to the server's graceful stop. The exception is a stream in a pause,
+for which a server would wait until it is killed: one that `streams.py` knows, or a response that trickles on too long.
 """
 
 from __future__ import annotations

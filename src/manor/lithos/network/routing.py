@@ -6,6 +6,7 @@ rather than by the map, so a crash takes effect here without a round trip to the
 
 A service with `networks` has a pool as well: the addresses of its instances, which receive all other ports.
 For sticky sessions, each of its instances also has a pool of its own, which only the node itself can use.
+So has each of two releases that run side by side.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from manor.model.network.service_map import (
     Backend,
     ClusterNode,
     InstanceIp,
+    ReleaseIp,
     Service,
     ServiceMap,
     parse_service_port,
@@ -151,7 +153,7 @@ def mirror_address(config: MasterConfig) -> str:
     return str(ipaddress.IPv4Network(config.service_addresses)[SERVICE_NUMBERS.stop])
 
 
-def virtual_ip(config: MasterConfig, service: Service | InstanceIp) -> str:
+def virtual_ip(config: MasterConfig, service: Service | InstanceIp | ReleaseIp) -> str:
     prefix = config.service_addresses.split(".", 2)
     return f"{prefix[0]}.{prefix[1]}.{service.number >> 8}.{service.number & 255}"
 
@@ -267,6 +269,11 @@ def _plan_pools(config: MasterConfig, services: ServiceMap, records: Iterable[Re
             for ip in service.instance_ips:
                 targets = [target for target in serving if target == ip.address]
                 routes.pools[virtual_ip(config, ip)] = Pool(targets, is_starting=False, addresses=[])
+            for release in service.release_ips if serving else ():
+                local = routed.get(f"{service.sandbox}/{release.entry}", ())
+                targets = [str(record.address) for record in local if _is_serving(record)]
+                remote = set(release.addresses).intersection(pool.addresses) - routes.container_addresses
+                routes.pools[virtual_ip(config, release)] = Pool(targets or sorted(remote), False, addresses=[])
 
 
 def _pool(

@@ -1,8 +1,10 @@
-"""Know which connections of the local containers are streams: WebSockets and server-sent events.
+"""Know which connections of the local containers are streams: WebSockets, and server-sent events after a GET.
 
 TCP cannot tell one from a slow request or download. Only the response's head does, long before any drain, so lithos
 watches the heads that leave its containers. That also covers a project's own proxy and published ports. A stream
 inside TLS, on the node's network, or from while the supervisor was down stays unknown, and counts as a request.
+
+Events that respond to a POST are no stream. Its client cannot reconnect, and the response has an end.
 """
 
 from __future__ import annotations
@@ -11,7 +13,8 @@ import asyncio
 import contextlib
 import re
 import socket
-from collections.abc import Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +22,7 @@ import msgspec
 
 from manor.kernel import namespaces, process
 from manor.kernel.files import write_whole
-from manor.kernel.packet_tap import Segment, open_taps, read_segments
+from manor.kernel.packet_tap import Segment, open_post_tap, open_taps, read_segments
 from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel
 from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import Record, RecordStore
@@ -34,6 +37,10 @@ _READ_MAX: Final = 200  # with the interval, this bounds the CPU that a containe
 _STORE_EVERY_S: Final = 0.5
 _IDLE_PER_BUSY: Final = 20  # listing many sockets is slow
 _TICK_S: Final = 0.02  # the precision of a socket's ages
+
+_POSTS_MAX: Final = 10_000  # the latest, whose responses may be yet to come
+_CONTINUE_BYTES: Final = len("HTTP/1.1 100 Continue\r\n\r\n")
+_STATUS_BYTES_MAX: Final = 256  # what a CGI server sends ahead of the program's headers
 
 _Client = tuple[int, str, int]  # the server's port, and the client's address and port
 
@@ -67,23 +74,25 @@ class StreamTracker:
         self._places = places
         self._new: dict[str, dict[_Client, Stream]] = {}  # by the server's address
         self._has_new = asyncio.Event()
+        self._post_tap: socket.socket | None = None
+        self._posts: OrderedDict[int, int] = OrderedDict()  # a connection's hash -> the response's sequence number
 
     async def run(self) -> None:
         """Run until cancelled."""
-        try:
-            taps = open_taps()
-        except OSError as error:
-            log.warning("cannot recognise open streams, so updates wait for them: %s", error.strerror)
-            return
         with contextlib.ExitStack() as resources:
-            for tap in taps:
-                resources.enter_context(tap)
+            try:
+                taps = [resources.enter_context(tap) for tap in open_taps()]
+                self._post_tap = resources.enter_context(open_post_tap())
+            except OSError as error:
+                log.warning("cannot recognise open streams, so updates wait for them: %s", error.strerror)
+                return
             async with asyncio.TaskGroup() as tasks:
                 for tap in taps:
-                    tasks.create_task(self._read(tap))
+                    tasks.create_task(self._read(tap, self._note))
+                tasks.create_task(self._read(self._post_tap, self._note_post))
                 tasks.create_task(self._store_new())
 
-    async def _read(self, tap: socket.socket) -> None:
+    async def _read(self, tap: socket.socket, note: Callable[[Segment], None]) -> None:
         loop = asyncio.get_running_loop()
         is_readable = asyncio.Event()
         while True:
@@ -94,16 +103,32 @@ class StreamTracker:
             finally:
                 loop.remove_reader(tap)
             for segment in read_segments(tap, _READ_MAX):
-                self._note(segment)
+                note(segment)
             await asyncio.sleep(_READ_EVERY_S)
 
     def _note(self, segment: Segment) -> None:
         head = _END_OF_HEAD.split(segment.payload, maxsplit=1)[0]
         is_upgrade = _UPGRADE.match(head) is not None
-        if is_upgrade or _EVENTS.search(head):
+        if is_upgrade or (_EVENTS.search(head) and not self._responds_to_post(segment)):
             client = segment.source_port, segment.destination, segment.destination_port
             self._new.setdefault(segment.source, {})[client] = Stream(process.boottime(), is_upgrade)
             self._has_new.set()
+
+    def _note_post(self, request: Segment) -> None:
+        connection = hash((request.destination, request.destination_port, request.source, request.source_port))
+        self._posts[connection] = request.acknowledged
+        self._posts.move_to_end(connection)
+        if len(self._posts) > _POSTS_MAX:
+            self._posts.popitem(last=False)
+
+    def _responds_to_post(self, head: Segment) -> bool:
+        """Return whether a head is the first since a POST. Connections are reused, and so are their ports."""
+        assert self._post_tap is not None
+        for request in read_segments(self._post_tap, _READ_MAX):
+            self._note_post(request)
+        begins_at = self._posts.get(hash((head.source, head.source_port, head.destination, head.destination_port)))
+        sent_max = _CONTINUE_BYTES if head.payload.startswith(b"HTTP") else _STATUS_BYTES_MAX
+        return begins_at is not None and (head.sequence - begins_at) % 2**32 <= sent_max
 
     async def _store_new(self) -> None:
         while True:

@@ -28,7 +28,7 @@ from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 from manor.lithos.network.streams import StreamTracker
-from manor.model.network.service_map import Service, parse_service_port
+from manor.model.network.service_map import Service, ServiceMap, parse_service_port
 from manor.model.network.status import NetworkStatus
 
 POLL_INTERVAL_S: Final = 0.5  # after a failure, or without inotify
@@ -37,6 +37,7 @@ DRAIN_POLL_S: Final = 0.1
 LAST_REQUESTS_POLL_S: Final = 0.02  # clients are waiting
 CLOSE_AHEAD_S: Final = 0.5  # before the drain's deadline would bring the stop signal
 _STREAMS_POLL_S: Final = 0.25  # also the time that a server has to close them itself
+_LATE_ASSETS_S: Final = 2.0  # for a browser that has got the last page of a release to request its files
 LISTENER_POLL_S: Final = 0.1  # while an instance gets no traffic until it opens a port
 BATCH_S: Final = 0.02  # between two updates
 _REPORTED_PORTS_MAX: Final = 32  # of one instance; a node report has a limited size
@@ -104,7 +105,7 @@ class NetworkWatcher:
             return False
         progress = DrainProgress(record.drain, self._config.drain_delay)
         last_requests = await asyncio.to_thread(LastRequests, record, record.drain, self._places.files_of(record.id))
-        ending = asyncio.create_task(_end_streams(current_record, last_requests))
+        ending = asyncio.create_task(_end_streams(current_record, last_requests, self._overlaps))
         self._ending_streams.add(ending)
         ending.add_done_callback(self._ending_streams.discard)
         while (record := current_record()) and record.drain and record.term_sent_at is None:
@@ -116,7 +117,7 @@ class NetworkWatcher:
             has_drained = False
             service = self._routes.service_of.get(record.name)
             if progress.is_withdrawn(record.id, self._routes, process.boottime()):
-                overlaps = service is not None and any(backend.ready for backend in service.backends.values())
+                overlaps = self._overlaps(record)
                 containers = self._routes.container_addresses
                 connections, requests = await asyncio.to_thread(last_requests.survey, containers, overlaps=overlaps)
                 has_drained = progress.has_ended(connections, process.boottime(), requests)
@@ -124,6 +125,7 @@ class NetworkWatcher:
                 service = self._routes.service_of.get(record.name)  # a pause may have begun meanwhile
             if service is None or service.pause is None:
                 if has_drained:
+                    await asyncio.sleep(_LATE_ASSETS_S if _is_last_of_release(record, service) else 0)
                     return True
             elif self._is_time_to_close(record, record.drain, service, has_drained=has_drained):
                 grace_s = max(self._config.drain_delay, record.kill_timeout)
@@ -132,6 +134,13 @@ class NetworkWatcher:
                 continue
             await asyncio.sleep(DRAIN_POLL_S)
         return False
+
+    def _overlaps(self, record: Record) -> bool:
+        """Return whether other instances serve in place of a retiring one, so that no client waits for its exit."""
+        # `service_of` forgets an instance at its stop signal.
+        service = self._routes.service_of.get(record.name) or _find_draining_service(record, self._routes.cluster_map)
+        backends = () if service is None or service.pause else service.backends.values()
+        return any(backend.ready for backend in backends)
 
     def _is_time_to_close(self, record: Record, drain: Drain, service: Service, *, has_drained: bool) -> bool:
         now = process.boottime()
@@ -293,11 +302,31 @@ class NetworkWatcher:
             _add_reader(events.fileno(), changed, resources)
 
 
-async def _end_streams(current_record: Callable[[], Record | None], last_requests: LastRequests) -> None:
-    """Reset a retiring container's streams from its stop signal until it exits, so that it need not wait for them."""
+def _find_draining_service(record: Record, services: ServiceMap | None) -> Service | None:
+    sandbox, _, entry = InstanceName.parse(record.name).entry.partition("/")
+    own = (service for service in (services.services.values() if services else ()) if service.sandbox == sandbox)
+    for service in own:
+        if any(entry in (*backend.entries, *backend.draining) for backend in service.backends.values()):
+            return service
+    return None
+
+
+def _is_last_of_release(record: Record, service: Service | None) -> bool:
+    """Return whether the ingress can repeat a 404 on this instance, and on no other of its release that stays."""
+    if service is None or not any(backend.ready for backend in service.backends.values()):
+        return False
+    entry = InstanceName.parse(record.name).entry.partition("/")[2]
+    is_placed = any(entry in backend.entries for backend in service.backends.values())
+    return not is_placed and any(ip.entry == entry for ip in service.release_ips)
+
+
+async def _end_streams(
+    current_record: Callable[[], Record | None], last_requests: LastRequests, overlaps: Callable[[Record], bool]
+) -> None:
+    """Reset a retiring container's streams from its stop signal until it exits, if clients wait for that."""
     while (record := current_record()) and record.state == "stopping":
         await asyncio.sleep(_STREAMS_POLL_S)
-        if record.term_sent_at is None:
+        if record.term_sent_at is None or overlaps(record):
             continue
         try:
             if count := await asyncio.to_thread(last_requests.end_streams):

@@ -125,6 +125,19 @@ class InstanceIp(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     address: _Address | None = None
 
 
+class ReleaseIp(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A virtual IP that leads to one of two releases while both run, and otherwise refuses connections.
+
+    Attributes:
+        entry: that of the release's instances; None while the virtual IP is free.
+        addresses: of those that are ready or draining, on the overlay network.
+    """
+
+    number: _Number
+    entry: str | None = None
+    addresses: tuple[_Address, ...] = ()
+
+
 class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A daemon that is reachable by name.
 
@@ -139,6 +152,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         never_ready: no instance has ever been ready, so starting ones get all traffic. They may show a setup page.
         pause_failed: its last pause ended without a ready instance, and it has had none since.
         instance_ips: for sticky sessions, whose cookie is a position in this list.
+        release_ips: for the ingress, which repeats a GET on the other release if one responds with 404.
     """
 
     sandbox: _SandboxName
@@ -155,6 +169,7 @@ class Service(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     pause_failed: bool = False
     moved_ports: tuple[MovedPort, ...] = ()
     instance_ips: tuple[InstanceIp, ...] = ()
+    release_ips: tuple[ReleaseIp, ...] = ()
 
     def __post_init__(self) -> None:
         for port in self.ports:
@@ -194,7 +209,8 @@ class ServiceMap(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise ValueError("two nodes have the same `subnet`; give each its own")
         owners = {f"node port {self.tunnel_port}": "tunnel_port"}
         for name, service in self.services.items():
-            numbers = [f"number {number}" for number in (service.number, *(ip.number for ip in service.instance_ips))]
+            ips: list[Service | InstanceIp | ReleaseIp] = [service, *service.instance_ips, *service.release_ips]
+            numbers = [f"number {ip.number}" for ip in ips]
             for claim in (*numbers, *(f"node port {port}" for port in service.ports.values())):
                 if claim in owners:
                     raise ValueError(f"`{owners[claim]}` and `{name}` both have {claim}; give each its own")

@@ -21,6 +21,7 @@ class WaitKind(Enum):
     JOB = "{subject} to finish on {detail}"
 
     IMAGE = "the image on {subject}"
+    ASSETS = "the assets on {subject}"
     PREPARATION = "{detail} to prepare the image of {subject}"
     UNMANAGED_NODE = "manor on {detail}, where {subject} runs; it does not respond"
     DRAINING = "the previous {subject} to finish its requests"

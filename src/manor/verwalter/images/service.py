@@ -14,6 +14,7 @@ from manor.model.schedule import Envelope
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.images.assets import AssetKeeper
 from manor.verwalter.images.catch_up import CatchUp
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.garbage_collection import GarbageCollector, scheduled_images
@@ -21,6 +22,7 @@ from manor.verwalter.images.peer_client import PeerClient
 from manor.verwalter.images.routes import DeliveryApi
 from manor.verwalter.images.rsync_daemon import RsyncDaemon
 from manor.verwalter.images.store import ImageStore
+from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options
@@ -40,9 +42,11 @@ class ImageService:
         self._catch_up = CatchUp(node, reports, client, store, fetcher)
         self._collector = GarbageCollector(node, store, deployer, options)
         self._rsync = RsyncDaemon(node, store, options)
+        files = RequestFiles(options.settings.ingress.plan_path(options.storage_dir))
+        self.assets = AssetKeeper(files.assets, node, client, store)
 
     def routes(self, way: Forwarding) -> tuple[Route, ...]:
-        return self._api.routes(way)
+        return *self._api.routes(way), self.assets.route
 
     def want(self, envelope: Envelope) -> None:
         """Adopt a new schedule."""

@@ -12,10 +12,12 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.assets import CONTENT_TYPES
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.unavailable_page import UNAVAILABLE_PAGE
 from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams
 
 FILE_PREFIX: Final = "location-"
@@ -31,6 +33,15 @@ _GZIP: Final = (
     "application/manifest+json application/problem+json application/vnd.api+json application/xml "
     "application/atom+xml application/rss+xml application/xhtml+xml;"
 )
+# The release's own headers are unknown. Without a validator, no cache takes a later file of this name for the same.
+_SEND_ASSET: Final = (
+    "types { " + " ".join(f"{name} {suffixes};" for name, suffixes in CONTENT_TYPES.items()) + " } "
+    'sendfile on; etag off; if_modified_since off; add_header Last-Modified "";'
+)
+_ASSET_HEADERS: Final = {"Cache-Control": "max-age=300", "X-Content-Type-Options": "nosniff"}
+# Unlike a rewrite, a jump through `error_page` leaves the request as it is.
+_TO_ASSET: Final = 418
+_TO_BOTH: Final = 419
 _SHOW_PAGE: Final = (
     "types { } default_type text/html; charset utf-8; "
     "add_header Retry-After 60 always; add_header Cache-Control no-store always;"
@@ -40,6 +51,7 @@ _SHOW_PAGE: Final = (
 def http_variables() -> Iterator[str]:
     """Yield what the locations need in the `http` block."""
     yield 'geo $dollar { default "$"; }'  # nginx has no escape for it
+    yield 'map $is_once $unless_get { default /.; "" ""; }'  # after a file's name, this makes it name none
     yield r'map "$host $http_host" $names_two_hosts { "~*^(\S+) (\1\.?(:[0-9]*)?)?$" 0; default 1; }'
 
 
@@ -50,7 +62,9 @@ def location_files(plan: IngressPlan) -> dict[str, str]:
     return {_file_name(text): text for text in (*map(_htpasswd, filter(None, users)), *pages)}
 
 
-def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upstreams) -> str:
+def domain_locations(
+    plan: IngressPlan, routes: Sequence[Route], upstreams: Upstreams, files: RequestFiles | None = None
+) -> str:
     """Return the body of the `server` blocks for the routes of one domain, or for the route of a published port 80."""
     blocks, is_guarded = [], len(routes) > 1 and any(route.is_protected for route in routes)
     if any(route.is_protected and route.role == routes[0].role for route in plan.routes):
@@ -61,26 +75,53 @@ def domain_locations(plan: IngressPlan, routes: Sequence[Route], upstreams: Upst
         options = route.options or RouteOptions()
         destination, log = _destination(route, options, upstreams), upstreams.log(route.service)
         maintenance = plan.maintenance.get(route.role)
-        if maintenance and maintenance.covers(route.service.partition("/")[2]) and options.redirect is None:
+        is_in_maintenance = maintenance is not None and maintenance.covers(route.service.partition("/")[2])
+        if maintenance and is_in_maintenance and options.redirect is None:
             page = _file_name(maintenance.page or UNAVAILABLE_PAGE)
             blocks.append(f"location = /.manor-maintenance/{index} {{ internal; {log} {_SHOW_PAGE} alias {page}; }}")
             # Unlike `return`, `try_files` runs after the access checks.
             destination = f"{log} error_page 503 /.manor-maintenance/{index}; root none; try_files /none =503;"
-        directives = [
-            *_path_checks(options, is_guarded=is_guarded),
-            *_access(options),
-            *_limits(options, is_tls=route.scheme == "https"),
-            *_response_headers(options),
-            *([_GZIP] if options.compress else ()),
-            f"error_page 502 = @refused{index}; error_page 504 = @silent{index};",
-            destination,
-        ]
-        blocks.append(f"location {_selector(options)} {{ {' '.join(directives)} }}")
+        errors = f"error_page 502 = @refused{index}; error_page 504 = @silent{index};"
+        shared = [*_access(options), *_limits(options, is_tls=route.scheme == "https"), *_response_headers(options)]
+        proxied = " ".join([*shared, _GZIP if options.compress else "", errors])
+        checks = list(_path_checks(options, is_guarded=is_guarded))
+        if files and options.redirect is None and not is_in_maintenance:
+            checks += ["recursive_error_pages on;", *_find_asset(route, options, files, f"@asset{index}")]
+            blocks.append(f"location @asset{index} {{ {log} {' '.join(shared)} {_send_asset(route, options, files)} }}")
+            if plan.release_addresses.get(route.service) and not route.sticky:
+                checks.append(_jump_if_found(files.overlap_of(route.service), _TO_BOTH, f"@both{index}"))
+                to_both = upstreams.forward_to_both(route.service, route.target, *_forwarding(route, options))
+                blocks.append(f"location @both{index} {{ {proxied} {to_both} }}")
+        blocks.append(f"location {_selector(options)} {{ {' '.join(checks)} {proxied} {destination} }}")
         blocks.append(_unavailable(f"@refused{index}", 502, log))
         blocks.append(_unavailable(f"@silent{index}", 504, log))
     if all(route.options and route.options.shown_path for route in routes):
         blocks.append(f"location / {{ {upstreams.log(routes[0].service)} return 404; }}")
     return "\n".join(blocks)
+
+
+def _jump_if_found(file: object, status: int, location: str) -> str:
+    """Return what hands a GET over to a named location if a file exists. That has to repeat the access checks."""
+    return f'error_page {status} = {location}; if (-f "{file}$unless_get") {{ return {status}; }}'
+
+
+def _find_asset(route: Route, options: RouteOptions, files: RequestFiles, location: str) -> Iterator[str]:
+    """Yield the lookup of the decoded and normalised path, which has chosen the route, as the service would get it."""
+    if options.strip_path:
+        pattern = f"^{re.escape(options.path.rstrip('/'))}(?<stripped_path>/.*|)"
+        yield f"if ($uri !~ {_quoted(pattern)}) {{ return 404; }}"
+    yield _jump_if_found(f"{files.assets / route.service}{_asset_path(options)}", _TO_ASSET, location)
+
+
+def _send_asset(route: Route, options: RouteOptions, files: RequestFiles) -> str:
+    own = {name.lower() for name in options.headers}
+    headers = (f"add_header {name} {value};" for name, value in _ASSET_HEADERS.items() if name.lower() not in own)
+    found = f'root "{files.assets / route.service}"; try_files {_asset_path(options)} =404;'
+    return " ".join([_SEND_ASSET, _GZIP, *headers, found])
+
+
+def _asset_path(options: RouteOptions) -> str:
+    return "$stripped_path" if options.strip_path else "$uri"
 
 
 def _unavailable(name: str, status: int, log: str) -> str:
@@ -167,21 +208,21 @@ def _response_headers(options: RouteOptions) -> Iterator[str]:
 
 
 def _destination(route: Route, options: RouteOptions, upstreams: Upstreams) -> str:
-    uri = "/$stripped_uri" if options.strip_path else "$request_uri"
-    if options.redirect is not None:
-        base = options.redirect if "://" in options.redirect else f"$client_scheme://{options.redirect}"
-        return f'{upstreams.log(route.service)} return {options.redirect_status} "{base.rstrip("/")}{uri}";'
+    headers, uri, tls_domain = _forwarding(route, options)
+    if options.redirect is None:
+        return upstreams.forward(route.service, route.target, headers, uri, route.sticky, tls_domain)
+    base = options.redirect if "://" in options.redirect else f"$client_scheme://{options.redirect}"
+    target = base.rstrip("/") + (uri or "$request_uri")
+    return f'{upstreams.log(route.service)} return {options.redirect_status} "{target}";'
+
+
+def _forwarding(route: Route, options: RouteOptions) -> tuple[dict[str, str], str, str | None]:
+    """Return the `headers`, `uri` and `tls_domain` with which a route's requests are forwarded."""
     headers = {"Authorization": '""'} if options.basic_auth and not options.forward_credentials else {}
     if options.strip_path:
         headers["X-Forwarded-Prefix"] = _quoted(options.path.rstrip("/"))
-    return upstreams.forward(
-        route.service,
-        route.target,
-        headers,
-        uri=uri if options.strip_path else "",
-        sticky=route.sticky,
-        tls_domain=(route.domain or "*") if route.scheme == "https" else None,
-    )
+    uri = "/$stripped_uri" if options.strip_path else ""
+    return headers, uri, (route.domain or "*") if route.scheme == "https" else None
 
 
 def _quoted(text: str) -> str:

@@ -15,6 +15,7 @@ from manor.model.ingress.proxies import client_directives
 from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.locations import domain_locations, http_variables
 from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.tls_hops import TlsHops
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 
@@ -126,20 +127,25 @@ def render(
     available: Collection[Listener],
     certificate_files: Mapping[str, str],
     prefix: Path = Path(),
+    files: RequestFiles | None = None,
 ) -> str:
     """Return the text of nginx.conf, using only the available listeners.
 
     Paths are relative to nginx's prefix, except those of Unix sockets, for which nginx does not do that.
     """
     hops = TlsHops(prefix)
-    http = "\n".join(_http(plan, available, certificate_files, hops))
+    http = "\n".join(_http(plan, available, certificate_files, hops, files))
     streams = "\n".join([*_streams(plan, available), *hops.definitions()])
     text = f"{_MAIN}http {{\n{_HTTP}{http}\n}}\n"
     return f"load_module {STREAM_MODULE};\n{text}stream {{\n{streams}\n}}\n" if streams else text
 
 
 def _http(
-    plan: IngressPlan, available: Collection[Listener], certificate_files: Mapping[str, str], hops: TlsHops
+    plan: IngressPlan,
+    available: Collection[Listener],
+    certificate_files: Mapping[str, str],
+    hops: TlsHops,
+    files: RequestFiles | None,
 ) -> Iterator[str]:
     routes = [route for route in plan.routes if route.is_http]
     listeners = sorted({listener for route in routes for listener in listeners_of(route) if listener in available})
@@ -158,8 +164,8 @@ def _http(
     by_domain: dict[str | None, list[Route]] = {}
     for route in routes:
         by_domain.setdefault(route.domain, []).append(route)
-    upstreams = Upstreams(plan.addresses, plan.instance_addresses, hops)
-    bodies = {domain: domain_locations(plan, shared, upstreams) for domain, shared in by_domain.items()}
+    upstreams = Upstreams(plan.addresses, plan.instance_addresses, hops, plan.release_addresses)
+    bodies = {domain: domain_locations(plan, shared, upstreams, files) for domain, shared in by_domain.items()}
     yield client_directives(plan.proxies)
     yield from upstreams.definitions()
     yield from http_variables()

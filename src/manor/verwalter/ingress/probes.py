@@ -140,6 +140,7 @@ def _route_of(page: Page, routes: Sequence[Route]) -> Route:
 def _upstream_addresses(plan: IngressPlan, routes: Sequence[Route]) -> set[_Address]:
     service = routes[0].service
     virtual_ips = [plan.addresses[service], *plan.instance_addresses.get(service, ())]
+    virtual_ips += plan.release_addresses.get(service, ())
     return {(virtual_ip, route.target) for virtual_ip in virtual_ips for route in routes}
 
 

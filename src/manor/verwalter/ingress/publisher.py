@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
-import os
 import time
 from collections.abc import Callable, Mapping
 from functools import cache
@@ -34,6 +33,7 @@ from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.ingress.nginx import PLAN_FILE, STATUS_FILE
 from manor.verwalter.ingress.plan import IngressPlan
+from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.stored_plan import encode_plan
 from manor.verwalter.settings import Settings
 
@@ -48,6 +48,11 @@ class CertificateSource(Protocol):
     def thumbprint(self) -> str | None: ...
 
     def pem_for(self, domain: str) -> str | None: ...
+
+
+class AssetKeeping(Protocol):
+    digests: dict[str, int]
+    faults: dict[str, IngressFault]
 
 
 def version_label(schedule: Schedule, role: str, service: lithos.Service) -> str:
@@ -101,10 +106,12 @@ class IngressPublisher:
         self, settings: Settings, storage_dir: Path, errors: Errors, machine: Callable[[], Mapping[str, Any]]
     ) -> None:
         self.certificates: CertificateSource | None = None
+        self.assets: AssetKeeping | None = None
         self.status = IngressStatus()
         self.on_change: list[Callable[[], None]] = []
         self._settings, self._errors, self._machine = settings, errors, machine
-        self._path = Path(os.path.normpath(storage_dir / settings.ingress.plan_dir / PLAN_FILE))
+        self._files = RequestFiles(settings.ingress.plan_path(storage_dir))
+        self._path = self._files.plan_dir / PLAN_FILE
         self._schedule: Schedule | None = None
         self._changed = asyncio.Event()
         self._missing_since: float | None = None
@@ -132,7 +139,7 @@ class IngressPublisher:
             self._status_stamp = self._read_status_stamp()
             if self._schedule is None:
                 continue
-            status = await self._update(self._schedule)
+            status = self._with_assets(await self._update(self._schedule))
             texts = "; ".join(fault.text for fault in status.faults[:5])
             self._errors.set("config", f"ingress: {texts}" if texts else None, "ingress")
             if status != self.status:
@@ -171,6 +178,12 @@ class IngressPublisher:
             certificates=None if serving.certificates is None else scheduled.certificates_digest,
         )
 
+    def _with_assets(self, status: IngressStatus) -> IngressStatus:
+        if self.assets is None:
+            return status
+        faults = [*status.faults, *self.assets.faults.values()]
+        return msgspec.structs.replace(status, assets=dict(self.assets.digests), faults=faults)
+
     def _has_label(self) -> bool:
         label = self._settings.ingress.label
         return not label or found_at(self._machine(), "labels", label) not in (None, False, "false")
@@ -183,6 +196,8 @@ class IngressPublisher:
         config = lithos.read_master(master).value
         sandbox_of = cache(lambda name: lithos.sandbox_of(lithos.Places.of(config, master), name).value)
         services, problems = msgspec.convert(schedule.document["network"], lithos.ServiceMap).services, []
+        with contextlib.suppress(OSError):  # on a full disk, the routes matter more
+            self._files.mark_overlaps([name for name in services if any(ip.entry for ip in services[name].release_ips)])
         virtual_ips = ipaddress.IPv4Network(config.service_addresses)
         for route in (scheduled for scheduled in routes if scheduled.service in services):
             service = services[route.service]
@@ -198,6 +213,8 @@ class IngressPublisher:
                 if route.sticky:
                     instances = [str(virtual_ips[ip.number]) for ip in service.instance_ips]
                     plan.instance_addresses[route.service] = instances
+                if service.release_ips:
+                    plan.release_addresses[route.service] = [str(virtual_ips[ip.number]) for ip in service.release_ips]
                 if route.is_http and route.service not in plan.versions:
                     plan.versions[route.service] = version_label(schedule, route.role, service)
             else:

@@ -60,6 +60,7 @@ from manor.verwalter.ingress.nginx import (
 )
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.probes import Prober
+from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.schemes import SchemeDetector
 from manor.verwalter.ingress.stored_plan import decode_plan
 from manor.verwalter.ingress.tls_hops import SOCKET_PREFIX
@@ -118,7 +119,7 @@ def main() -> int:
     threading.Thread(target=count_requests, args=counted, daemon=True).start()
     applied, retry_at = None, 0.0
     status = IngressStatus()
-    with contextlib.closing(Nginx(directory)) as nginx:
+    with contextlib.closing(Nginx(directory, RequestFiles(plan_file.absolute().parent))) as nginx:
         if sys.argv[3:]:
             nginx.adopt()
         while not nginx.has_exited:
@@ -203,8 +204,9 @@ def _replace_runner(pid: int, directory: Path) -> bool:
 class Nginx:
     """The nginx process. A port or certificate that it would reject is left out, so that all others still work."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, files: RequestFiles | None = None) -> None:
         self._directory = directory
+        self._files = files
         self._master: int | None = None  # a pidfd
         self._config = ""
         self._bound: set[Listener] = set()
@@ -268,7 +270,9 @@ class Nginx:
             write_whole(self._directory / name, text.encode(), mode=0o600)
             if os.geteuid() == 0:  # nginx then runs its workers as nobody
                 shutil.chown(self._directory / name, "nobody")
-        config_of = partial(render, available=available, certificate_files=files, prefix=self._directory)
+        config_of = partial(
+            render, available=available, certificate_files=files, prefix=self._directory, files=self._files
+        )
         config = config_of(plan)
         if config != self._config and (rejection := self._rejection(config)):
             roles = rejected_roles(plan, lambda trial: not self._rejection(config_of(trial)))

@@ -13,8 +13,10 @@ from manor.verwalter.ingress.tls_hops import TlsHops
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 RETRY_WITHIN_S: Final = 10
-# Reused connections end well within the drain delay, and before a server's own idle timeout.
+# Reused connections end well within the drain delay. A server may close one at any moment, without notice. So they
+# carry only the requests that nginx can then repeat: those that change nothing and have no body.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
+_QUIET: Final = "error_log stderr crit;"  # or each refusal of a free virtual IP would be logged
 # nginx verifies no certificate.
 _TLS: Final = " ".join(
     f"{module}_{directive};"
@@ -34,7 +36,10 @@ _HEADERS: Final = {
 # Escaping can make a field four times as long, and a line must fit into one atomic write to the pipe.
 _VARIABLES: Final = """\
 map $http_upgrade $upgrade_header { default $http_upgrade; ~*h2c ""; }  # that tunnel would bypass the routes
-map $upgrade_header $connection_header { default upgrade; "" ""; }
+map "$request_method $content_length$http_transfer_encoding" $is_once {
+    default 1; "GET " ""; "GET 0" ""; "HEAD " ""; "HEAD 0" "";
+}
+map $upgrade_header$is_once $connection_header { default upgrade; "" ""; 1 close; }
 map $http_host $host_header { default $http_host; "" $host; }
 map $content_type $is_grpc { "~^application/grpc($|[+;])" $http2; }
 map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([^?#;]{0,600})" $1; }
@@ -82,6 +87,7 @@ def _set_headers(extra: Mapping[str, str]) -> str:
 def _upstream(name: str, listed: str) -> Iterator[str]:
     for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
         yield f"upstream {pool} {{ {listed}{_KEEPALIVE} }}"
+    yield f"upstream {name}-once {{ {listed}}}"
 
 
 class Upstreams:
@@ -92,12 +98,15 @@ class Upstreams:
         addresses: Mapping[str, str],
         instance_addresses: Mapping[str, Sequence[str]] = {},
         hops: TlsHops | None = None,
+        release_addresses: Mapping[str, Sequence[str]] = {},
     ) -> None:
+        self._release_addresses = release_addresses
         self._hops = hops
         self._addresses = addresses
         self._instance_addresses = instance_addresses
         self._upstreams: dict[tuple[str, int, str | None], str] = {}
         self._sticky_upstreams: dict[tuple[str, int, str | None], str] = {}
+        self._both_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._cookies: dict[tuple[str, StickyCookie], str] = {}  # the prefixes of their variables
         self._log_formats: dict[str, str] = {}
 
@@ -128,20 +137,42 @@ class Upstreams:
             )
             name += f"${{{variable}_upstream}}"
             directives.append(f"add_header Set-Cookie ${variable}_cookie always;")
-            directives.append("error_log stderr crit;")  # or each refusal of a free IP would be logged
+            directives.append(_QUIET)
         else:
             name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
         if tls_domain:
             directives.append(_TLS)
         grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
-        passes = f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }} proxy_pass {http}://{name}{uri};"
-        return " ".join([*directives, passes])
+        directives.append(f"if ($is_once) {{ proxy_pass {http}://{name}-once{uri}; }}")
+        directives.append(f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }}")
+        return " ".join([*directives, f"proxy_pass {http}://{name}{uri};"])
+
+    def forward_to_both(
+        self, service: str, port: int, headers: Mapping[str, str], uri: str, tls_domain: str | None
+    ) -> str:
+        """Do `forward` for a GET, and repeat it on each release for as long as the response is 404."""
+        name = self._both_upstreams.setdefault((service, port, tls_domain), f"both{len(self._both_upstreams)}")
+        directives = [
+            self.log(service),
+            _set_headers(headers) if headers else "",
+            _QUIET,
+            _TLS if tls_domain else "",
+            "proxy_next_upstream error timeout http_404;",
+            f"proxy_pass {'https' if tls_domain else 'http'}://{name}{uri};",
+        ]
+        return " ".join(directives)
 
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""
         yield _VARIABLES + _FAILURE + _set_headers({})
         for (service, port, tls_domain), name in self._upstreams.items():
             yield from _upstream(name, servers(self._via_hop(self._addresses[service], port, tls_domain), port))
+        for (service, port, tls_domain), name in self._both_upstreams.items():
+            virtual_ips = [self._addresses[service], *self._release_addresses[service]]
+            addresses = [self._via_hop(address, port, tls_domain) for address in virtual_ips]
+            # The service's own IP is first, for a canary's share. It is also last, because a release's may refuse.
+            listed = instance_servers(addresses, port, 0) + f"server {addresses[0]}:{port} max_fails=0 backup; "
+            yield f"upstream {name} {{ {listed}{_KEEPALIVE} }}"
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"

@@ -31,6 +31,7 @@ from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.instance_names import with_instance_names
 from manor.verwalter.scheduler.pauses import with_pause
+from manor.verwalter.scheduler.release_ips import SIDES, assign_releases
 from manor.volumes.stores import Succession
 
 T = TypeVar("T")
@@ -144,6 +145,8 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
     sticky = {name: services[name] for name in services if any(route.sticky for route in declared[name].routes)}
     services |= _with_instance_ips(sticky, previous, _first_wins([numbers, previous_numbers]))
     reports = {name: host.instances for name, host in hosts.items()}
+    routed = {name: service for name, service in services.items() if service.networks and service.request_ports}
+    services |= _with_release_ips(routed, reports, _first_wins([_numbers_of(services), previous_numbers]))
     for name, service in services.items():
         if service.networks:
             service = with_instance_names(name, service, previous.get(name), placed.get(name, {}), reports)
@@ -180,10 +183,11 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
 
 
 def _numbers_of(services: Mapping[str, lithos.Service]) -> dict[str, int]:
-    """Return the numbers of the virtual IPs: by service, and by `SERVICE#POSITION` for those of instances."""
+    """Return the numbers of the virtual IPs: by service, by `SERVICE#POSITION` and by `SERVICE#SIDE`."""
     numbers = {name: service.number for name, service in services.items()}
     for name, service in services.items():
         numbers |= {f"{name}#{position}": ip.number for position, ip in enumerate(service.instance_ips)}
+        numbers |= {f"{name}#{side}": ip.number for side, ip in zip(SIDES, service.release_ips, strict=False)}
     return numbers
 
 
@@ -200,6 +204,21 @@ def _with_instance_ips(
         taken = _first_wins([numbers, taken])
         ips = tuple(InstanceIp(number=number, address=wanted[key]) for key, number in numbers.items())
         found[name] = msgspec.structs.replace(service, instance_ips=ips)
+    return found
+
+
+def _with_release_ips(
+    services: Mapping[str, lithos.Service],
+    reports: Mapping[str, Mapping[str, Instance] | None],
+    taken: Mapping[str, int],
+) -> dict[str, lithos.Service]:
+    """Return the services with virtual IPs for their releases. `taken` is like the result of `_numbers_of`."""
+    numbers = allocate([f"{name}#{side}" for name in services for side in SIDES], taken, lithos.SERVICE_NUMBERS)
+    found = {}
+    for name, service in services.items():
+        own = [numbers[key] for side in SIDES if (key := f"{name}#{side}") in numbers]
+        ips = assign_releases(service, own, reports) if len(own) == len(SIDES) else ()
+        found[name] = msgspec.structs.replace(service, release_ips=ips)
     return found
 
 

@@ -45,6 +45,7 @@ from manor.model.updates.states import is_replaceable
 from manor.model.updates.wrong_ports import find_wrong_ports
 from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles import backups, jobs
+from manor.verwalter.scheduler.roles.assets import asset_sources
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.failed_starts import pause_limit_s
@@ -220,6 +221,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
         given_up=_given_up(role),
         restart_error=state.restart_error,
         maintenance_services=sorted(filter(state.maintenance.covers, declaration.daemons)),
+        asset_sources=asset_sources(role),
         declared_by="release" if role.from_release else None,
         with_=list(declaration.with_),
         volumes=pinned_hosts(role),

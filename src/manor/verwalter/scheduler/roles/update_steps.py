@@ -22,6 +22,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import pinned_hosts
 from manor.model.updates.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
+from manor.verwalter.scheduler.roles.assets import find_nodes_without_assets
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.placement import NO_IMAGE, Request, exclusion
@@ -243,7 +244,7 @@ def _daemon_reached(
 
 
 def _await_images(role: RoleRound, update: Update) -> Wait | None:
-    """Wait up to two minutes for eligible nodes that lack a new image."""
+    """Wait up to two minutes for eligible nodes that lack a new image, and for any that lack the assets."""
     slot = update.target
     lacking = set()
     for daemon in role.declaration.daemons.keys() & role.changed_daemons(slot):
@@ -253,6 +254,8 @@ def _await_images(role: RoleRound, update: Update) -> Wait | None:
             wanted={}, images={slot: setup.image}, needs={},
         )  # fmt: skip
         lacking |= {host for host, node in role.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
+    kind = WaitKind.IMAGE if lacking else WaitKind.ASSETS
+    lacking = lacking or find_nodes_without_assets(role)
     if not lacking:
         return None
     if update.image_ts is None:
@@ -260,4 +263,4 @@ def _await_images(role: RoleRound, update: Update) -> Wait | None:
     if role.now - update.image_ts >= IMAGES_WITHIN_MS:
         return None
     update.goal_ts = role.now if not update.goals else update.goal_ts
-    return Wait(WaitKind.IMAGE, ", ".join(sorted(lacking)[:5]), until=update.image_ts + IMAGES_WITHIN_MS)
+    return Wait(kind, ", ".join(sorted(lacking)[:5]), until=update.image_ts + IMAGES_WITHIN_MS)

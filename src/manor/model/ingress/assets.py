@@ -1,0 +1,81 @@
+"""Assets: the public files of a service's image, which the ingress keeps after their release. No I/O."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Collection, Sequence
+from typing import Final
+
+import msgspec
+
+KEPT_DAYS: Final = 7
+
+# A node keeps this much for a service. Half of it is the limit of one release, so that two always fit.
+SERVICE_BYTES_MAX: Final = 512 * 2**20
+SERVICE_FILES_MAX: Final = 50_000
+_FILE_BYTES_MAX: Final = 32 * 2**20
+
+# Only these are assets, by their suffixes. Pages and server-side scripts must end with their release.
+CONTENT_TYPES: Final = {
+    "application/json": "json map",
+    "application/manifest+json": "webmanifest",
+    "application/wasm": "wasm",
+    "audio/mpeg": "mp3",
+    "audio/ogg": "ogg",
+    "audio/wav": "wav",
+    "font/otf": "otf",
+    "font/ttf": "ttf",
+    "font/woff": "woff",
+    "font/woff2": "woff2",
+    "image/avif": "avif",
+    "image/gif": "gif",
+    "image/jpeg": "jpg jpeg",
+    "image/png": "png",
+    "image/svg+xml": "svg",
+    "image/webp": "webp",
+    "image/x-icon": "ico",
+    "text/css": "css",
+    "text/javascript": "js mjs",
+    "video/mp4": "mp4",
+    "video/webm": "webm",
+}
+_SUFFIXES: Final = tuple(f".{suffix}" for suffixes in CONTENT_TYPES.values() for suffix in suffixes.split())
+_NAMES: Final = r"(?:/(?!\.\.?(?:[/:]|\Z))[^/:\x00-\x1f]{1,255})"
+_SETTING: Final = re.compile(rf"(?=.{{1,1000}}\Z)({_NAMES}+)/?:(?=/)({_NAMES}*)/?")
+
+
+class AssetSource(msgspec.Struct, frozen=True):
+    """A release's image of a service, and its setting `DIRECTORY:URL_PATH`."""
+
+    image: str
+    setting: str
+
+
+def parse_assets(setting: str) -> tuple[str, str]:
+    """Return a setting's directory and URL path, each without a final slash. Raises ValueError."""
+    match = _SETTING.fullmatch(setting)
+    if match is None or "/." in match[2]:
+        remedy = "write both from `/`, as in `/app/.next/static:/_next/static`"
+        raise ValueError(f"not a directory of the image and the URL path at which it is served; {remedy}")
+    return match[1], match[2]
+
+
+def is_asset(path: str, size: int) -> bool:
+    """Return whether a relative path is one that the ingress may serve. A hidden file is not."""
+    is_visible = path.isprintable() and all(name and name[0] != "." for name in path.split("/"))
+    return is_visible and path.endswith(_SUFFIXES) and size <= _FILE_BYTES_MAX
+
+
+def find_excess(sizes: Collection[int]) -> str | None:
+    """Return how the assets of one release exceed the limit, if they do."""
+    files_max, bytes_max = SERVICE_FILES_MAX // 2, SERVICE_BYTES_MAX // 2
+    if len(sizes) <= files_max and sum(sizes) <= bytes_max:
+        return None
+    limit = f"a release may have {files_max:,} and {bytes_max >> 20} MiB"
+    return f"{len(sizes):,} assets take {sum(sizes) >> 20} MiB, but {limit}; name only the directory of hashed files"
+
+
+def sources_digest(sources: Sequence[AssetSource]) -> int:
+    """Return a checksum that nodes of different releases compare, so it must not change."""
+    return zlib.crc32(msgspec.json.encode(sorted((source.image, source.setting) for source in sources)))

@@ -1,0 +1,48 @@
+"""Tell the nodes whose assets to keep, and find those that an update has to wait for."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from manor.model.ingress.assets import AssetSource, parse_assets, sources_digest
+from manor.model.rules.role import RoleRound
+
+
+def asset_sources(role: RoleRound) -> dict[str, list[AssetSource]]:
+    """Return the sources of each daemon that has the setting in a running release."""
+    daemons = sorted({daemon for slot in role.state.slots.values() for daemon in slot.daemons})
+    sources = {daemon: list(dict.fromkeys(_sources_of(role, daemon))) for daemon in daemons}
+    return {daemon: found for daemon, found in sources.items() if found}
+
+
+def find_nodes_without_assets(role: RoleRound) -> set[str]:
+    """Return the nodes whose ingress could still lack a file of one release while the other serves."""
+    sources = asset_sources(role).items()
+    digests = {f"{role.name}/{daemon}": sources_digest(found) for daemon, found in sources if len(found) > 1}
+    return {
+        host
+        for host, node in (role.nodes.items() if digests else ())
+        if node.state == "alive" and node.ingress.is_enabled and node.ingress.assets is not None
+        if not digests.items() <= node.ingress.assets.items()
+    }
+
+
+def _sources_of(role: RoleRound, daemon: str) -> Iterator[AssetSource]:
+    """Yield the daemon's source in each slot. The release that adds the setting thereby protects the one before it."""
+    update = role.state.update
+    added = None if update is None or update.rollback else _setting_in(role, update.target, daemon)
+    for slot in sorted(role.state.slots):
+        setup = role.state.slots[slot].daemons.get(daemon)
+        setting = _setting_in(role, slot, daemon) or added
+        if setup is not None and setting is not None:
+            yield AssetSource(setup.image, setting)
+
+
+def _setting_in(role: RoleRound, slot: str, daemon: str) -> str | None:
+    record = role.release_in(slot).daemons.get(daemon)
+    if record is not None and record.assets is not None:
+        with contextlib.suppress(ValueError):  # a native release's own key
+            parse_assets(record.assets)
+            return record.assets
+    return None

@@ -1,0 +1,138 @@
+"""Which files of a service's releases the ingress serves itself, and for how long."""
+
+import os
+import time
+
+import pytest
+
+from manor.config.errors import ManorError
+from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.model.ingress import assets
+from manor.model.ingress.assets import AssetSource, parse_assets
+from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores
+
+DAY_S = 86_400
+
+
+class Site:
+    def __init__(self, directory):
+        self.images = directory / "images"
+        self.served = directory / "assets/shop/web"
+        self.store = AssetStore(self.served)
+
+    def release(self, name, files, setting="/app/static:/static"):
+        for path, text in files.items():
+            file = self.images / name / "app/static" / path
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(text)
+        return AssetSource(name, setting)
+
+    def run(self, *sources):
+        self.store.apply(sources, self.images)
+        self.store.settle()
+        return {path: (self.served / path).read_text() for path in self.store.list_stored()}
+
+    def age(self, days):
+        for path, asset in self.store.list_stored().items():
+            os.utime(self.served / path, (0, asset.used_at - days * DAY_S))
+
+
+@pytest.fixture
+def site(tmp_path):
+    return Site(tmp_path)
+
+
+def test_only_what_a_running_release_lacks_is_served(site):
+    first = site.release("v1", {"one.js": "1", "logo.svg": "old"})
+    second = site.release("v2", {"js/two.js": "2", "logo.svg": "new"})
+    assert site.run(first) == {}
+    assert site.run(first, second) == {"static/one.js": "1", "static/js/two.js": "2"}
+    assert site.run(second) == {"static/one.js": "1"}
+    assert site.run(first) == {"static/js/two.js": "2"}, "after a rollback"
+
+
+def test_a_file_stays_for_a_week_after_its_release_whatever_becomes_of_the_image(site):
+    first, second = site.release("v1", {"one.js": "1"}), site.release("v2", {"two.js": "2"})
+    site.run(first, second)
+    site.age(30)
+    assert len(site.run(first, second)) == 2, "a canary may take any time"
+    site.age(30)
+    site.run(second)
+    (site.images / "v1").rename(site.images / "gone")
+    site.store = AssetStore(site.served)
+    site.age(6.9)
+    assert site.run(second) == {"static/one.js": "1"}
+    site.age(0.2)
+    assert site.run(second) == {}
+
+
+def test_a_node_that_was_down_during_the_update_keeps_the_earlier_files(site):
+    site.run(site.release("v1", {"one.js": "1"}))
+    site.store = AssetStore(site.served)
+    assert site.run(site.release("v2", {"two.js": "2"})) == {"static/one.js": "1"}
+
+
+def test_of_two_files_with_one_name_the_later_is_kept(site):
+    for number, files in enumerate([{"a.js": "1", "b.js": "file"}, {"c.js": ""}, {"a.js": "3", "b.js/d.js": "inside"}]):
+        site.run(site.release(f"v{number}", files))
+    served = site.run(site.release("v4", {"c.js": ""}))
+    assert served == {"static/a.js": "3", "static/b.js/d.js": "inside"}
+
+
+def test_the_oldest_files_go_first_and_too_large_a_release_is_refused(site, monkeypatch):
+    monkeypatch.setattr(assets, "SERVICE_BYTES_MAX", 8)
+    for number in range(5):
+        site.age(1)
+        served = site.run(site.release(f"v{number}", {f"{number}.js": "four"}))
+    assert sorted(served) == ["static/2.js", "static/3.js"]
+    with pytest.raises(ManorError, match="name only the directory of hashed files"):
+        site.run(site.release("large", {"a.js": "five!"}))
+
+
+def test_neither_links_nor_pages_nor_hidden_files_are_kept(site, tmp_path):
+    first = site.release("v1", {"a.js": "", "index.php": "", "index.html": "", ".vite/manifest.json": ""})
+    (site.images / "v1/app/secrets.json").write_text("secret")
+    (site.images / "v1/app/static/link.json").symlink_to("../secrets.json")
+    (site.images / "v1/app/static/up").symlink_to("..")
+    (site.images / "v1/app/host").symlink_to(site.images / "v1/app/static")
+    second = site.release("v2", {"b.js": ""})
+    assert sorted(site.run(first, AssetSource("v1", "/app/host:/host"), second)) == ["static/a.js", "static/b.js"]
+    with pytest.raises(ManorError, match="not a valid image name"):
+        site.run(AssetSource("../images/v1", first.setting))
+    with pytest.raises(FileNotFoundError):
+        site.store.read("../.web.json")
+
+
+def test_layers_are_merged(site):
+    site.release("base", {"kept.js": "base", "changed.js": "base", "deleted.js": "", "gone/a.js": ""})
+    top = site.release("top", {"changed.js": "top"}, "/link:/")
+    (site.images / "top/link").symlink_to("/app/static")
+    deleted = frozenset({b"app/static/deleted.js", b"app/static/gone"})
+    (site.images / "top" / LAYER_FILE).write_bytes(bytes(LayerFile(("base",), deleted)))
+    site.run(top)
+    assert site.run(site.release("v2", {})) == {"kept.js": "base", "changed.js": "top"}
+
+
+def test_another_node_adds_only_current_assets_that_no_running_release_has(site):
+    site.run(site.release("v1", {"one.js": "1"}))
+    now = StoredAsset(time.time(), 1)
+    offered = dict.fromkeys(["static/one.js", "static/zero.js", "../other/a.js", "/etc/a.js"], now)
+    offered["static/expired.js"] = StoredAsset(time.time() - 8 * DAY_S, 1)
+    assert site.store.find_missing(offered) == ["static/zero.js"]
+
+
+def test_a_store_is_found_again_and_removed_whole(site):
+    site.run(site.release("v1", {"one.js": "1"}))
+    root = site.served.parent.parent
+    assert find_stores(root) == {"shop/web"}
+    site.run(site.release("v2", {}))
+    site.store.remove()
+    assert not list(root.iterdir())
+
+
+def test_the_setting_has_a_directory_and_a_path():
+    assert parse_assets("/app/.next/static/:/_next/static/") == ("/app/.next/static", "/_next/static")
+    assert parse_assets("/my site:/") == ("/my site", "")
+    for text in ("/app/static", "static:/static", "/app:static", "/app:", "/:/", "/a/..:/a", "/a:/..", "/a:/b\n"):
+        with pytest.raises(ValueError, match="write both from `/`"):
+            parse_assets(text)
