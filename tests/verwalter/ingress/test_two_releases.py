@@ -60,7 +60,9 @@ class Site:
         self.requests = []
         self.start(SERVICE_IP, "old")
         releases = {"shop/web": [OLD_IP, NEW_IP]}
-        ingress.serve(ROUTES, release_addresses=releases, maintenance={"closed": Maintenance(ts=1, services=("*",))})
+        closed = {"closed": Maintenance(ts=1, services=("*",))}
+        services = ["blog/web", "closed/web", "shop/web"]
+        ingress.serve(ROUTES, release_addresses=releases, maintenance=closed, asset_services=services)
         assert wait_until(lambda: ingress.problems() is not None and [ingress.problems()]) == [[]]
         wait_until(lambda: not ingress.status().undecided_schemes)
 

@@ -398,6 +398,7 @@ export type IngressStatus = {
   pages?: Record<string, number> | null
   failed_requests?: Record<string, Record<string, number>>
   undecided_schemes?: Array<string>
+  asset_services?: Array<string> | null
   assets?: Record<string, number> | null
 }
 

@@ -40,6 +40,7 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     pages: dict[str, int] | None = None  # role -> `page_checksum` of its maintenance page; None from an older release
     failed_requests: FailureCounts = {}  # since the ingress started
     undecided_schemes: list[str] = []  # the services whose port has yet to be tested for HTTPS
+    asset_services: list[str] | None = None  # those whose assets nginx looks for; None from an older release
     assets: dict[str, int] | None = None  # service -> `sources_digest` of its store; None from an older release
 
 

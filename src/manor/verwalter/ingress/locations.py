@@ -82,12 +82,15 @@ def domain_locations(
             # Unlike `return`, `try_files` runs after the access checks.
             destination = f"{log} error_page 503 /.manor-maintenance/{index}; root none; try_files /none =503;"
         errors = f"error_page 502 = @refused{index}; error_page 504 = @silent{index};"
-        shared = [*_access(options), *_limits(options, is_tls=route.scheme == "https"), *_response_headers(options)]
-        proxied = " ".join([*shared, _GZIP if options.compress else "", errors])
+        limits = _limits(options, is_tls=route.scheme == "https")
+        shared = " ".join([*_access(options), *limits, *_response_headers(options)])
+        proxied = " ".join([shared, _GZIP if options.compress else "", errors])
         checks = list(_path_checks(options, is_guarded=is_guarded))
         if files and options.redirect is None and not is_in_maintenance:
-            checks += ["recursive_error_pages on;", *_find_asset(route, options, files, f"@asset{index}")]
-            blocks.append(f"location @asset{index} {{ {log} {' '.join(shared)} {_send_asset(route, options, files)} }}")
+            checks.append("recursive_error_pages on;")
+            if route.service in plan.asset_services:
+                checks += _find_asset(route, options, files, f"@asset{index}")
+                blocks.append(f"location @asset{index} {{ {log} {shared} {_send_asset(route, options, files)} }}")
             if plan.release_addresses.get(route.service) and not route.sticky:
                 checks.append(_jump_if_found(files.overlap_of(route.service), _TO_BOTH, f"@both{index}"))
                 to_both = upstreams.forward_to_both(route.service, route.target, *_forwarding(route, options))

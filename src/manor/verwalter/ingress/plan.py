@@ -21,6 +21,7 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[str, _Address] = {}
     instance_addresses: dict[str, list[_Address]] = {}  # service -> the virtual IPs of its instances, if it is sticky
     release_addresses: dict[str, list[_Address]] = {}  # service -> those of its two releases, during an update
+    asset_services: list[str] = []
     certificates: dict[str, str] = {}
     maintenance: dict[str, Maintenance] = {}  # by role
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics

@@ -85,6 +85,7 @@ def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
         has_applied(status, plan.routes)
         and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
         and status.pages in (None, plan.page_checksums)
+        and status.asset_services in (None, plan.asset_services)
         and status.certificates in (None, plan.certificates_digest)
     )
 
@@ -182,7 +183,9 @@ class IngressPublisher:
         if self.assets is None:
             return status
         faults = [*status.faults, *self.assets.faults.values()]
-        return msgspec.structs.replace(status, assets=dict(self.assets.digests), faults=faults)
+        served = self.assets.digests.keys() if status.asset_services is None else status.asset_services
+        digests = {service: digest for service, digest in self.assets.digests.items() if service in served}
+        return msgspec.structs.replace(status, assets=digests, faults=faults)
 
     def _has_label(self) -> bool:
         label = self._settings.ingress.label
@@ -220,7 +223,8 @@ class IngressPublisher:
             else:
                 port = None if route.domain else route.ports[0]
                 problems.append(IngressFault(f"{route.service}: {problem}", port, route.domain, [route.role]))
-        return msgspec.structs.replace(plan, proxies=_read_proxies()), problems
+        with_assets = (f"{role}/{daemon}" for role, part in schedule.roles.items() for daemon in part.asset_sources)
+        return msgspec.structs.replace(plan, proxies=_read_proxies(), asset_services=sorted(with_assets)), problems
 
     def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
         if (source := self.certificates) is None:

@@ -133,6 +133,7 @@ def main() -> int:
                 balancing = None
                 certificates = None
                 pages: dict[str, int] = {}
+                asset_services: list[str] = []
                 try:
                     plan = schemes.complete(_read_plan(plan_file))
                     digest = routes_digest(plan.routes)
@@ -148,6 +149,7 @@ def main() -> int:
                     failures.keep_only(plan.addresses)
                     if not nginx.is_reloading:
                         pages = plan.page_checksums
+                        asset_services = plan.asset_services
                 except (OSError, msgspec.MsgspecError) as error:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns
@@ -161,6 +163,7 @@ def main() -> int:
                     in_maintenance=sorted(in_maintenance),
                     certificates=certificates,
                     pages=pages,
+                    asset_services=asset_services,
                     failed_requests=failures.counts,
                     undecided_schemes=schemes.undecided,
                 )
