@@ -54,7 +54,7 @@ def test_a_new_node_and_one_that_was_down_serve_the_assets_of_every_release(tmp_
         assert [scripts(node) for node in ("node1", "node2", "node3")] == [["1", "2", 404, 404, "2"]] * 3
 
         cluster.kill_node("node3")
-        wait_until(lambda: "dead" in user.manor(project, "nodes", status=None), within_s=180)
+        wait_until(lambda: "dead" in user.manor(project, "node", "list"), within_s=180)
         deploy(3)
         deploy(4)
         user.manor(project, "rollback", "--yes")
