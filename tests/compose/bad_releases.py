@@ -53,7 +53,8 @@ def fail_half_of_the_requests(user, project):
 
         wait_until(lambda: is_good(8 * RATE), "the good release", within_s=180, tolerate=NODE_ERRORS)
         error = user.manor(project, "deploy", "--wait-for-verdict", status=1)
-        wait_until(lambda: is_good(3 * RATE), "the good release again", within_s=180, tolerate=NODE_ERRORS)
+        awaited = f"the good release again, after: {error}"
+        wait_until(lambda: is_good(3 * RATE), awaited, within_s=180, tolerate=NODE_ERRORS)
     times = [at for at, body in responses if body == b"bad: yes"]
     return error, max(times) - min(times)
 
