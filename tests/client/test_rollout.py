@@ -389,6 +389,19 @@ def test_a_first_release_that_has_exited_for_good_is_explained_with_its_output()
     assert (trouble.cause, trouble.processes, trouble.is_final) == ("`web` exited with status 1", ["web"], True)
 
 
+def test_a_deployment_whose_rollback_keeps_crashing_shows_the_output_of_both_releases():
+    failed = {"v2": {"reason": "web exited", "entries": ["web-b"]}}
+    role = {"version": "v1", "update": UPDATE | {"direction": "backward"}, "failed_versions": failed}
+    looping = msgspec.structs.replace(instance("web-a", "v1", "failing", restarts=5), crash_loop=True)
+    rollout = Rollout({"shop": "v2"}, 0)
+    events = [event for now in (1, 10, 20) for event in observe(rollout, now, role, [looping])]
+    new, old = (event for event in events if isinstance(event, Trouble))
+    assert (new.cause, new.processes, new.is_final) == ("v2 is being rolled back: web exited", ["web-b"], False)
+    assert (old.cause, old.processes) == ("v1 does not come up again: web keeps crashing", ["web-a"])
+    assert old.is_final
+    assert old.remedy.endswith("`manor backup restore shop --before v2`.")
+
+
 @pytest.mark.parametrize(("database", "gives_up"), [("ready", True), ("starting", False)])
 def test_a_rollback_whose_old_release_keeps_crashing_fails_with_the_restore_as_a_way_out(database, gives_up):
     rollout, role = Rollout({"shop": "v1"}, 0), {"version": "v1", "update": UPDATE | {"direction": "backward"}}

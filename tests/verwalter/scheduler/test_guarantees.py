@@ -146,7 +146,7 @@ def test_a_pause_names_the_limit_that_the_schedule_gives_the_nodes(tmp_path, opt
         (f"deploy: {{{STOP_FIRST}}}", "30 s\na new instance that fails is rolled back"),
         (
             "volumes: [data:/data]",
-            "30 s\na new instance that fails is rolled back, unless it has changed the data",
+            "30 s\na new instance that fails is rolled back, unless it is seen to change the data",
         ),
         (
             "deploy: {update_config: {order: stop-first, failure_action: pause}}",

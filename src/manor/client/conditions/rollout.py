@@ -118,6 +118,12 @@ class _Project:
             yield from self._services.roll_back(self._instances)
         if state.failure is not None and self._awaits_rollback(role, seen.now):
             self.active_at = seen.now
+            assert self._failed_at is not None
+            if (trouble := self._give_up_return(role, seen.now - self._failed_at)) is not None:
+                failure = self._describe_failure(role, state.failure)
+                yield Trouble(self.name, failure.cause, failure.processes, symptoms=failure.symptoms)
+                yield trouble
+                return
             yield from self._rollback_row(role, seen.now)
             return
         state = self._settle(state, role, problems, seen.now)
@@ -137,7 +143,7 @@ class _Project:
             self.result = state.text
         elif unmanaged and seen.now - self._progressed_at >= REPORTED_WITHIN_S:
             yield self._describe_blockade(unmanaged)
-        elif (trouble := self._give_up_return(role, seen.now)) is not None:
+        elif (trouble := self._give_up_return(role, seen.now - self.active_at)) is not None:
             yield trouble
         else:
             is_explained = self._services.is_waiting and not unmanaged
@@ -254,14 +260,15 @@ class _Project:
         remedy = f"First {unmanaged_remedy(unmanaged)}. The cluster then goes on by itself. {command} follows it."
         return Trouble(self.name, cause, remedy=remedy, is_final=True)
 
-    def _give_up_return(self, role: RoleInfo, now: float) -> Trouble | None:
+    def _give_up_return(self, role: RoleInfo, waited_s: float) -> Trouble | None:
         """Give up on a version that keeps crashing while an update is undone. The scheduler would try for ever."""
-        own = [instance for instance in self._instances if instance.version == self.version]
-        looping = find_failed_return(role, own)
-        is_starting = any(instance.state == "starting" for instance in own)
-        if not looping or is_starting or now - self.active_at < _EXPLAINED_AFTER_S:
+        looping = find_failed_return(role, self._instances)
+        if role.update is None or not looping or waited_s < _EXPLAINED_AFTER_S:
             return None
-        cause = f"{self.version} does not come up again: {', '.join(sorted({*looping.values()}))} keeps crashing"
+        old = role.update.from_
+        if any(instance.version == old and instance.state == "starting" for instance in self._instances):
+            return None
+        cause = f"{old} does not come up again: {', '.join(sorted({*looping.values()}))} keeps crashing"
         remedy = f"The cluster keeps trying. {describe_ways_out(self.name, role)}"
         return Trouble(self.name, cause, sorted(looping), remedy, is_final=True)
 

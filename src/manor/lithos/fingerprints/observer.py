@@ -185,7 +185,7 @@ class ProjectObserver:
         except OSError as error:
             raise Unobservable(f"the volume `{name}` cannot be read") from error
         if path is not None:
-            baseline.rewritten = f"{path!a} in the volume `{name}` was rewritten before the release was ready"
+            baseline.rewritten = f"{path!a} in the volume `{name}` was changed or deleted before the release was ready"
 
     def _find_work(self, request: DataRequest, project: Project, name: str, scan: VolumeScan) -> DataObservation:
         """Report recent writes to a volume, if a new instance that is not ready may have made them."""

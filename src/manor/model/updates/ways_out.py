@@ -31,4 +31,5 @@ def describe_ways_out(project: str, role: RoleInfo) -> str:
     return (
         f"Deploy a fix, which keeps the data. Or `manor rollback -p {project}` starts {old} on the data as it is;"
         f" if it cannot use that, go on with {restore}."
+        " Before you roll back, run that with --dry-run to see what your backups have."
     )

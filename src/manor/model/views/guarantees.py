@@ -215,7 +215,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         text = "a new instance that fails is rolled back"
         is_observed = any(map(self._volumes, self.services))
         if is_observed and decide(Stage.OLD_STOPPED, Data.CHANGED, self._setting) is Action.KEEP:
-            text += ", unless it has changed the data"
+            text += ", unless it is seen to change the data"
         if service in self.role.state.databases:
             unseen = Data.WORKING
         else:
