@@ -387,13 +387,14 @@ def _plan(
     command = Command(
         container=image.name,
         run=(IMAGE_COMMAND,),
-        environ={"HOSTNAME": _hostname(service), **service.spec.variables},
+        environ=service.spec.variables,
         supplementary_gids=tuple(groups),
         volumes=mounts.prepare(image.root, config.volumes or (), images.maps(image.name), (account.uid, account.gid)),
     )
 
     def plan(config: RuntimeConfig) -> CommandPlan:
         planned = Planner(images, service.name, command, image_config=config).plan()
+        planned["weakest"] = {"HOSTNAME": _hostname(service), **planned["weakest"]}  # the image's variables win
         planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": _hostname(service)})
         planned["container"].update({"pid_1": True, "sysctls": parameters})
         if planned["container"]["capabilities"]:
@@ -438,6 +439,7 @@ def _plan(
         kill_if_unhandled=grace_s is None,
         hooks=hooks,
         root=image.root,
+        sets_home="HOME" in config.variables | service.spec.variables,
     )
 
 

@@ -92,6 +92,7 @@ class Process:
     kill_if_unhandled: bool = False  # do not wait for a PID 1 that discards its stop signal
     hooks: Hooks = Hooks()
     root: Path = Path()  # of its image, which has the users of its hooks
+    sets_home: bool = False  # its image or service has HOME, which a hook's user then keeps
 
     def restarts(self, status: int, count: int) -> bool:
         """Apply the restart policy to an exit, after `count` earlier restarts."""
@@ -296,10 +297,11 @@ class Supervisor(ForegroundSupervisor):
         relay = asyncio.create_task(self._relay(reading, f"{process.name:{self._width}} | "))
         relay.add_done_callback(lambda _: os.close(reading))
         self._hook_tasks = [*(task for task in self._hook_tasks if not task.done()), relay]
+        files = self._scratch / f"{process.name}.run"
         with open(writing, "wb"):
             for hook in hooks:
                 try:
-                    with start_hook(hook, self._scratch / f"{process.name}.run", process.root, writing) as connection:
+                    with start_hook(hook, files, process.root, writing, keeps_home=process.sets_home) as connection:
                         response = await asyncio.get_running_loop().sock_recv(connection, ANSWER_BYTES_MAX)
                 except (OSError, UnknownAccount) as error:
                     return _HookFailure(hook, error)

@@ -28,12 +28,12 @@ from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_pr
 from manor.lithos.formats.job_results import write_job_result
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
 from manor.lithos.formats.output import JOURNAL, log_of
-from manor.lithos.formats.processes import entry_of_instance
 from manor.lithos.formats.state import Ending, Life, PendingHooks, Record, RecordStore, read_life
 from manor.lithos.instance.container_exec import MAIN_ENVIRON, allow_reopening, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root
 from manor.lithos.instance.log_rotation import note_time, write_line
+from manor.lithos.instance.own_variables import container_sets_variable, read_config_of
 from manor.lithos.instance.shipped_volumes import check_shipped_volumes
 from manor.lithos.instance.start import (
     Request,
@@ -50,7 +50,7 @@ from manor.lithos.instance.terminal_access import lent_terminal
 from manor.lithos.log import log, open_log
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.file_watcher import FileWatcher
-from manor.lithos.process_config import ConfigError, SandboxConfig, read_container, sandbox_of
+from manor.lithos.process_config import ConfigError, SandboxConfig, sandbox_of
 from manor.lithos.validation.machine_config import ConfiguredSandbox, locate_finding, read_configured
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import Instance
@@ -371,9 +371,11 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str], overrid
             command[0],
             [*overrides.variables, *variables, _configured_path(record)],
         )
-        words = overrides.exec_request(record.init_pid, [found, *command[1:]])
+        keeps_home = bool(overrides.user) and container_sets_variable(record, "HOME")
+        words = overrides.exec_request(record.init_pid, [found, *command[1:]], keeps_home=keeps_home)
+        needs_term = os.isatty(0) and not container_sets_variable(record, "TERM")
+        term = [f"TERM={os.environ.get('TERM') or 'xterm'}"] if needs_term else []
         # Servers that set their process title overwrite /proc/PID/environ, so prefer the copy in manor-init.
-        term = [f"TERM={os.environ.get('TERM') or 'xterm'}"] if os.isatty(0) else []
         variables = [*term, MAIN_ENVIRON, *variables]
         return run_inside(places.files_of(record.id), record.init_pid, uid, words, variables)
     except OSError as error:
@@ -381,11 +383,8 @@ def _exec_in_instance(places: Places, name: str, command: Sequence[str], overrid
 
 
 def _configured_path(record: Record) -> str:
-    try:
-        config = read_container(Path(record.image), entry_of_instance(record.config).config, warn=lambda _: None)
-    except ConfigError:  # the image has changed or is gone
-        return "PATH="
-    return f"PATH={config.value.environ.get('PATH', '')}"
+    config = read_config_of(record)
+    return "PATH=" if config is None else f"PATH={config.environ.get('PATH', '')}"
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from manor.lithos.instance.hook_exec import (
     start_hook,
     start_logged_hook,
 )
+from manor.lithos.instance.own_variables import container_sets_variable
 
 POLL_S: Final = 0.02
 
@@ -48,10 +49,11 @@ class HookThread(threading.Thread):
     def _execute(self, hook: Hook) -> bytes | Exception:
         init_pid = self._record.init_pid
         try:
+            keeps_home = container_sets_variable(self._record, "HOME")
             if self._record.output is None:
-                connection = start_hook(hook, self._files, Path(f"/proc/{init_pid}/root"), 2)
+                connection = start_hook(hook, self._files, Path(f"/proc/{init_pid}/root"), 2, keeps_home=keeps_home)
             else:
-                connection = start_logged_hook(hook, self._files, init_pid)
+                connection = start_logged_hook(hook, self._files, init_pid, keeps_home=keeps_home)
             with connection:
                 connection.setblocking(True)
                 return connection.recv(ANSWER_BYTES_MAX)

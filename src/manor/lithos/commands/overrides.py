@@ -25,7 +25,8 @@ from manor.lithos.errors import Fatal
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
 from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.instance.container_exec import EXEC_OPTIONS
+from manor.lithos.instance.container_exec import with_exec_options
+from manor.lithos.instance.own_variables import sets_variable
 from manor.lithos.process_config import read_container
 from manor.lithos.validation.machine_config import ConfiguredSandbox
 from manor.lithos.validation.resolve import image_name_problem, resolve_instance
@@ -64,18 +65,14 @@ class Overrides:
     def from_options(cls, options: argparse.Namespace) -> Overrides:
         return cls(tuple(options.env), options.workdir, options.user)
 
-    def exec_request(self, init_pid: int, command: Sequence[str]) -> list[str]:
+    def exec_request(self, init_pid: int, command: Sequence[str], *, keeps_home: bool = False) -> list[str]:
         """Return the words that make a container's manor-init run `command` with these overrides. Raises ManorError."""
         if self == Overrides():
             return list(command)
-        ids, variables = "", list(self.variables)
-        if self.user:
-            account = find_account(Path(f"/proc/{init_pid}/root"), self.user)
-            ids = ":".join(map(str, (account.uid, account.gid, *account.groups)))
-            variables.insert(0, f"HOME={account.home}")
-            if account.uid == 0 and not _may_switch_user(init_pid):
-                raise Fatal("this container has no privileges to become root; use a new one: `manor run -u root`")
-        return [EXEC_OPTIONS, self.workdir, ids, *variables, "--", *command]
+        account = find_account(Path(f"/proc/{init_pid}/root"), self.user) if self.user else None
+        if account is not None and account.uid == 0 and not _may_switch_user(init_pid):
+            raise Fatal("this container has no privileges to become root; use a new one: `manor run -u root`")
+        return with_exec_options(command, self.workdir, account, self.variables, keeps_home=keeps_home)
 
 
 def _may_switch_user(pid: int) -> bool:
@@ -127,7 +124,8 @@ def one_off_instance(
     )
     if overrides.user:
         account = find_account(image, overrides.user, locate)
-        variables.setdefault("HOME", account.home)
+        if not sets_variable(config, image, "HOME"):
+            variables.setdefault("HOME", account.home)
         config = msgspec.structs.replace(
             config, user_id=account.uid, group_id=account.gid, supplementary_groups=tuple(account.groups)
         )

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.container.accounts import Account
 from manor.lithos.instance.secret_arguments import reveal_arguments
 
 MAIN_ENVIRON: Final = "MANOR_MAIN_ENVIRON=1"  # see requested_environment() in init.c
@@ -33,6 +34,21 @@ def allow_reopening(stdio: Sequence[int]) -> None:
         with contextlib.suppress(OSError):  # it is closed, or another user's
             if os.readlink(f"/proc/self/fd/{fd}").startswith("pipe:"):
                 os.fchmod(fd, 0o666)
+
+
+def with_exec_options(
+    command: Sequence[str], workdir: str, account: Account | None, variables: Sequence[str], *, keeps_home: bool
+) -> list[str]:
+    """Return the words that make manor-init run a command in another directory, as another user or with more variables.
+
+    That user gets its home directory as HOME, unless the container sets HOME itself and so `keeps_home`.
+    """
+    ids = ""
+    if account is not None:
+        ids = ":".join(map(str, (account.uid, account.gid, *account.groups)))
+        if not keeps_home:
+            variables = [f"HOME={account.home}", *variables]
+    return [EXEC_OPTIONS, workdir, ids, *variables, "--", *command]
 
 
 def request_exec(files: Path, command: Sequence[str], variables: Sequence[str], stdio: Sequence[int]) -> socket.socket:

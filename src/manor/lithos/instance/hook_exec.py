@@ -9,30 +9,25 @@ from typing import Final
 
 from manor.container.accounts import find_account
 from manor.lithos.formats.container import Hook
-from manor.lithos.instance.container_exec import EXEC_OPTIONS, MAIN_ENVIRON, request_exec
+from manor.lithos.instance.container_exec import MAIN_ENVIRON, request_exec, with_exec_options
 
 EXITS_WITHIN_S: Final = 1.0  # how long to wait for the container's exit after a result that `may_be_cut_short`
 
 
-def start_hook(hook: Hook, files: Path, root: Path, output: int) -> socket.socket:
+def start_hook(hook: Hook, files: Path, root: Path, output: int, *, keeps_home: bool = False) -> socket.socket:
     """Return the connection that receives its status. Users are looked up in `root`. Raises OSError, UnknownAccount."""
-    ids = ""
-    variables = list(hook.environ)
-    if hook.user:
-        account = find_account(root, hook.user)
-        ids = ":".join(map(str, (account.uid, account.gid, *account.groups)))
-        variables.insert(0, f"HOME={account.home}")
-    words = [EXEC_OPTIONS, hook.workdir or "", ids, *variables, "--", *hook.exec]
+    account = find_account(root, hook.user) if hook.user else None
+    words = with_exec_options(hook.exec, hook.workdir or "", account, hook.environ, keeps_home=keeps_home)
     with open(os.devnull, "rb") as empty:
         return request_exec(files, words, [MAIN_ENVIRON], (empty.fileno(), output, output))
 
 
-def start_logged_hook(hook: Hook, files: Path, init_pid: int | None) -> socket.socket:
+def start_logged_hook(hook: Hook, files: Path, init_pid: int | None, *, keeps_home: bool = False) -> socket.socket:
     """Start it on the output pipe of the main process, which manor-init copies to the log."""
     output = os.open(f"/proc/{init_pid}/fd/2", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         os.set_blocking(output, True)
-        return start_hook(hook, files, Path(f"/proc/{init_pid}/root"), output)
+        return start_hook(hook, files, Path(f"/proc/{init_pid}/root"), output, keeps_home=keeps_home)
     finally:
         os.close(output)
 

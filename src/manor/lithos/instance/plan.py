@@ -100,12 +100,16 @@ def container_plan(instance: Instance, prepared: Prepared) -> Plan:
 
 
 def environment(instance: Instance, *, term: str, secrets: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the main process's environment as `NAME=value`, except for the variables that hold its PID."""
+    """Return the main process's environment as `NAME=value`, except for the variables that hold its PID.
+
+    As in Docker, the config's variables replace the defaults: Next.js, for one, listens on `$HOSTNAME`.
+    """
     config = instance.container
     lacks_terminal = config.networks and term == "dumb"  # Docker sets no TERM then
-    variables = {**({} if lacks_terminal else {"TERM": term}), "HOME": "/", **dict(instance.environ)}
+    variables = {**({} if lacks_terminal else {"TERM": term}), "HOME": "/"}
     if (hostname := hostname_of(instance)) is not None:
         variables["HOSTNAME"] = hostname
+    variables.update(instance.environ)
     if config.socket_activated:
         variables[LISTEN_FDS] = str(len(config.socket_activated))
         variables[LISTEN_FDNAMES] = ":".join(config.socket_activated)

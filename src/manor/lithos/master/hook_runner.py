@@ -15,6 +15,7 @@ from typing import BinaryIO, Final
 from manor.container.accounts import UnknownAccount
 from manor.lithos.events import HookDone, RunHook
 from manor.lithos.instance.hook_exec import describe_result, start_logged_hook
+from manor.lithos.instance.own_variables import container_sets_variable
 from manor.lithos.master.threads import in_thread
 
 POLL_S: Final = 0.05
@@ -44,7 +45,8 @@ def _start_once(request: RunHook, path: Path) -> None:
             return
         for earlier in set(path.parent.glob("hook.*")) - {path}:
             earlier.unlink(missing_ok=True)
-        with start_logged_hook(request.hook, path.parent, request.record.init_pid) as connection:
+        keeps_home = container_sets_variable(request.record, "HOME")
+        with start_logged_hook(request.hook, path.parent, request.record.init_pid, keeps_home=keeps_home) as connection:
             connection.setblocking(True)
             descriptors = [(os.POSIX_SPAWN_DUP2, connection.fileno(), 0), (os.POSIX_SPAWN_DUP2, status.fileno(), 1)]
             os.posix_spawnp("cat", ["cat"], {}, file_actions=descriptors, setsigmask=(), setsid=True)
