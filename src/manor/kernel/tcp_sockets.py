@@ -32,12 +32,18 @@ class ListeningSocket(NamedTuple):
 
 def listening_sockets(pid: int) -> Iterator[ListeningSocket]:
     """Nothing if the process has exited."""
+    for address, port in listening_addresses(pid):
+        yield ListeningSocket(port, address.is_loopback)
+
+
+def listening_addresses(pid: int) -> Iterator[tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int]]:
+    """Yield the address and port of each listening socket."""
     for table in tcp_tables(str(pid)):
         with contextlib.suppress(OSError):
             for socket in read_sockets(str(pid), table):
                 if socket.state != LISTEN:  # the kernel lists those first
                     break
-                yield ListeningSocket(port_of(socket.local), address_of(socket.local).is_loopback)
+                yield address_of(socket.local), port_of(socket.local)
 
 
 def read_sockets(pid: str, table: str) -> Iterator[TcpSocket]:

@@ -29,6 +29,7 @@ from manor.kernel.process import children
 from manor.lithos.formats.container import Hook
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.hook_exec import EXITS_WITHIN_S, describe_result, may_be_cut_short, start_hook
+from manor.lithos.instance.open_ports import describe_open_ports
 from manor.vagga.run.supervisor import NOT_STARTED, Child, ForegroundSupervisor
 from manor.vagga.warm_start import runner
 
@@ -343,8 +344,18 @@ class Supervisor(ForegroundSupervisor):
             elif not is_in_start_period:
                 failures += 1
             if failures >= check.failures or time.monotonic() - began >= check.deadline_s:
+                self._report_unhealthy(process)
                 self._record(process.name, "unhealthy")
                 self._settle(process.name, HEALTHY, met=False)
+
+    def _report_unhealthy(self, process: Process) -> None:
+        """Report the change to unhealthy, and where the container listens unless it has the machine's network."""
+        if self._states.get(process.name) == "unhealthy":
+            return
+        message = f"{process.name} fails its health check"
+        if process.service in self._namespaces.networks:
+            message += f"; {describe_open_ports(self.running[process.name].pid)}"
+        _report(message)
 
     async def _passes(self, name: str, check: HealthCheck) -> bool:
         with (

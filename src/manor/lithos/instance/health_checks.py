@@ -21,6 +21,7 @@ from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.heartbeat_files import HeartbeatFiles
 from manor.lithos.instance.host import Host
+from manor.lithos.instance.open_ports import describe_open_ports
 from manor.lithos.instance.plan import environment
 from manor.lithos.instance.secret_arguments import reveal_arguments
 from manor.lithos.log import log
@@ -83,6 +84,8 @@ class Prober:
             failure = await _check_ports(asked, self._in_thread)
         except _NotExecuted as error:
             return ProbeDone(container_id, f"{probe.describe()}: {error}", cannot_run=True)
+        except _NotConnected as error:
+            failure = await self._with_open_ports(str(error), asked.record)
         except TimeoutError:
             failure = f"no response within {probe.timeout:g} s"
         except (OSError, ValueError) as error:
@@ -105,9 +108,19 @@ class Prober:
         await asyncio.wait({task}, timeout=probe.timeout)
         if not task.done():
             hang_up.set()  # kills it; the slot stays taken until it is gone
-            return ProbeDone(container_id, f"{probe.describe()}: still running after {probe.timeout:g} s")
-        failure = task.result()
+            failure: str | None = f"still running after {probe.timeout:g} s"
+        else:
+            failure = task.result()
+        if failure is not None and probe.exec is not None:
+            failure = await self._with_open_ports(failure, request.record)  # only the command knows where it asked
         return ProbeDone(container_id, None if failure is None else f"{probe.describe()}: {failure}")
+
+    async def _with_open_ports(self, failure: str, record: Record) -> str:
+        """Add where the container listens, unless it has the node's network or sockets that lithos holds."""
+        pid = record.init_pid
+        if pid is None or record.address is None or record.ports:
+            return failure
+        return f"{failure}; {await self._in_thread(lambda: describe_open_ports(pid))}"
 
     async def _look_at_file(self, request: RunProbe) -> str | None:
         path, within_s = request.probe.probe.file, request.probe.interval_s if request.is_health else None
@@ -166,6 +179,10 @@ class Prober:
 
 class _NotExecuted(Exception):
     """The program of an `exec` probe is missing or not executable."""
+
+
+class _NotConnected(OSError):
+    """No address accepted a probe's connection. The text has the cause and the addresses."""
 
 
 def _describe_exit(command: Sequence[str], status: int, output: int, *, with_secrets: bool) -> str:
@@ -231,14 +248,15 @@ def _hosts_to_try(request: RunProbe, port: int) -> tuple[str, ...]:
 
 
 async def _connect(hosts: tuple[str, ...], port: int) -> tuple[str, asyncio.StreamReader, asyncio.StreamWriter]:
-    """Connect to the first host that accepts. Raises the first host's error."""
-    errors = []
+    """Connect to the first host that accepts. Raises _NotConnected, with the first host's error."""
+    causes = []
     for host in hosts:
         try:
             return host, *await asyncio.open_connection(host, port)
         except OSError as error:
-            errors.append(OSError(error.errno, os.strerror(error.errno or 0)))
-    raise errors[0]
+            causes.append(os.strerror(error.errno or 0))
+    addresses = " and ".join(str(Address(host, port)) for host in hosts)
+    raise _NotConnected(f"{causes[0]} at {addresses}")
 
 
 def _queued(record: Record, port: int, remote_port: int) -> str | None:
