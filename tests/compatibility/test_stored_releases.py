@@ -24,6 +24,7 @@ from manor.deployment.execute import upload
 from manor.http.client import Refused
 from manor.model.reports import CONTAINER_FORMAT
 from manor.provision.clusters import Cluster, ClusterFile
+from manor.vagga.image_store.location import find_store
 from manor.verwalter.default_sandbox import DefaultSandbox
 
 RECORDED = Path(__file__).with_name("stored_releases")
@@ -150,7 +151,7 @@ def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, 
                 files[path[1:]] = f"{without_extends}executable: /{program}\n"
         if name == "shop-web":
             files["config/service.yaml"] += "readiness: {exec: [/app], timing: docker, interval: 300}\n"
-        image = directory / ".vagga/.roots" / f"{name}.{digest(json.dumps([reference, steps]))[:8]}"
+        image = find_store(directory) / ".roots" / f"{name}.{digest(json.dumps([reference, steps]))[:8]}"
         pulled = {"reference": reference, "architecture": "amd64"}
         pulled |= dict.fromkeys(("id", "digest"), f"sha256:{digest(reference)}")
         index = "".join(f"f 644 0:0 1 0 {digest(text)} - {path}\n" for path, text in files.items())
@@ -158,8 +159,8 @@ def build_without_vagga(_options, directory, _roles, _display, vagga_file=None, 
         write_files(image, {"files": index, "pulled.json": json.dumps([pulled]), **id_maps})
         write_files(image / "root", files)
         (image / "root" / program).chmod(0o755)
-        (directory / ".vagga" / name).unlink(missing_ok=True)
-        (directory / ".vagga" / name).symlink_to(image / "root")
+        (find_store(directory) / name).unlink(missing_ok=True)
+        (find_store(directory) / name).symlink_to(image / "root")
 
 
 def digest(text):

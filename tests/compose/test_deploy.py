@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 
+from manor.vagga.image_store.location import find_store
 from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
 from tests.compose.deployment import DOMAIN, bare_nodes, django_project, set_version
 from tests.compose.safe_rollbacks import check_an_unhealthy_release_is_rolled_back_unless_it_migrated, deploy_gallery
@@ -369,7 +370,8 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
     manor("deploy")
     serves("node1", "http://any:8000", "first")
     assert re.search(r"compose.yaml:\d+:\d+: port 8000 is taken: app/web", manor("deploy", "-p", "copy", status=1))
-    assert not (project / ".vagga/copy-web").exists()
+    assert (find_store(project) / "app-web").exists() and not (find_store(project) / "copy-web").exists()
+    assert not (project / ".vagga").exists()
 
     (project / "page").write_text("second")
     for command, page in (("deploy", "second"), ("rollback", "first")):

@@ -17,6 +17,7 @@ from manor.http.client import Refused
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import RoleInfo
+from manor.vagga.image_store.location import find_store
 from manor.vagga.steps.image_config import image_volume_name
 from tests.compose.unbuilt_release import release_with
 from tests.deployment.test_safeguard import Cluster
@@ -94,24 +95,25 @@ def test_remove_orphans_allows_that_rename_once_the_nodes_order_it(cluster, monk
 
 def test_a_volume_stays_external_until_a_service_mounts_it_as_an_ordinary_one(cluster, tmp_path):
     prepare(cluster, {"external_volumes": ["archive", "named"]})
-    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["external_volumes"] == ["archive"]
+    assert read_release(find_store(tmp_path) / ".compose/shop/release.yaml", "image")["external_volumes"] == ["archive"]
 
 
 @pytest.mark.parametrize(("remove_orphans", "networks"), [(False, ["data"]), (True, None)])
 def test_a_kept_orphan_stays_in_its_shared_networks(cluster, tmp_path, remove_orphans, networks):
     role = {"networks": ["data", "other"], "daemons": {"db": {"networks": ["data", "shop_default"]}}}
     prepare(cluster, {"daemons": {"db": {}}, "role": role}, remove_orphans=remove_orphans)
-    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["role"].get("networks") == networks
+    document = read_release(find_store(tmp_path) / ".compose/shop/release.yaml", "image")
+    assert document["role"].get("networks") == networks
 
 
 def test_a_kept_orphan_stays_out_of_backups(cluster, tmp_path):
     prepare(cluster, {"daemons": {"db": {"named_volumes": ["cache"]}}, "role": {"no-backup": ["cache", "other"]}})
-    assert read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")["role"]["no-backup"] == ["cache"]
+    assert read_release(find_store(tmp_path) / ".compose/shop/release.yaml", "image")["role"]["no-backup"] == ["cache"]
 
 
 def test_the_release_names_its_project_and_that_alone_is_no_change(cluster, tmp_path):
     prepare(cluster, {})
-    document = read_release(tmp_path / ".vagga/.compose/shop/release.yaml", "image")
+    document = read_release(find_store(tmp_path) / ".compose/shop/release.yaml", "image")
     assert document["project"] == {"name": "shop", "kind": "compose"}
     assert (document["encrypted"], document["daemons"]["pulled"]["hostname"]) == ({}, {})  # as older clients write
     assert ReleaseSpec.read(document).daemons["built"].source == ImageSource(build=".")

@@ -22,6 +22,7 @@ from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.responses import RoleInfo
+from manor.vagga.image_store.location import find_store
 from tests.deployment.test_safeguard import Cluster
 from tests.vagga.conftest import project  # noqa: F401 (fixtures)
 from tests.vagga.moving_registry import moving_registry
@@ -64,8 +65,8 @@ class Team:
         (release,) = ComposeProject(source).build(session, compiled, review, ExitStack())
         self.release = release.metadata
         (layer,) = (
-            root / ".vagga/.roots" / name / "root"
-            for name in shared_layers(root / ".vagga" / f"shop-{[*self.services][-1]}")
+            find_store(root) / ".roots" / name / "root"
+            for name in shared_layers(find_store(root) / f"shop-{[*self.services][-1]}")
         )
         return (layer / "version").read_text()
 
@@ -113,7 +114,8 @@ def test_a_base_image_stays_although_another_command_has_refreshed_the_cache(tea
     team.registry.push("17")
     assert team.deploy("laptop") == "17"
     team.registry.push("18")
-    refresh = ["--file", ".vagga/.compose/shop/vagga.yaml", "_build", "--layered", "--refresh"]
+    generated = find_store(project.root / "laptop") / ".compose/shop/vagga.yaml"
+    refresh = ["--file", str(generated), "_build", "--layered", "--refresh"]
     build_containers(project.root / "laptop", ["shop-db"], QuietDisplay(Mock()), refresh)
     assert team.deploy("laptop") == "17"
 

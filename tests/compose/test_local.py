@@ -111,7 +111,9 @@ def test_services_run_without_root_and_keep_their_data(users_project, prepare):
         "db         | stopped",
         "manor up: db exited with status 0",
     ]
-    assert processes_in(project.root) == [] and os.listdir(project.root / ".vagga/.transient") == []
+    [store] = project.home.glob(".cache/vagga/projects/*")
+    assert not (project.root / ".vagga").exists()
+    assert processes_in(project.root) == [] and os.listdir(store / ".transient") == []
     with up(project) as log:
         assert "seed run run secret" in log.read_text()
     assert manor(project, "up", "--remove-volumes").returncode == 0

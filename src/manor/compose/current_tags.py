@@ -6,6 +6,7 @@ import contextlib
 import time
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -15,7 +16,11 @@ from manor.compose.service import Service
 from manor.compose.yaml_output import Tagged
 from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.vagga.errors import PreparationError
+from manor.vagga.image_store.location import create_compose_store, find_store
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
+
+_FILE: Final = ".tags.json"
 
 
 class _Lookup(msgspec.Struct, frozen=True):
@@ -24,15 +29,14 @@ class _Lookup(msgspec.Struct, frozen=True):
 
 
 class CurrentTags:
-    """Lookups in registries, which a checkout remembers in `.vagga`. Their code is imported only when one is due."""
+    """Lookups in registries, which a checkout remembers in its store. Their code is imported only when one is due."""
 
     def __init__(self, root: Path) -> None:
         self._root = root
-        self._file = root / ".vagga/.tags.json"
         self._began = time.time()
         self._lookups: dict[str, _Lookup] = {}
         with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
-            self._lookups = msgspec.json.decode(self._file.read_bytes(), type=dict[str, _Lookup])
+            self._lookups = msgspec.json.decode((find_store(root) / _FILE).read_bytes(), type=dict[str, _Lookup])
 
     def pull_problem(self, image: str, architecture: str | None = None) -> str | None:
         """Return why the registry does not serve an image, or None.
@@ -100,7 +104,6 @@ class CurrentTags:
 
         image = retrying_pull(lambda: resolve_tag(reference, architecture))
         self._lookups[f"{reference} {architecture}"] = _Lookup(image, time.time())
-        if not self._file.parent.is_symlink():  # a cloned project may bring its own .vagga
-            self._file.parent.mkdir(exist_ok=True)
-            write_whole(self._file, msgspec.json.encode(self._lookups), mode=0o600)
+        with contextlib.suppress(PreparationError):  # the build reports a store that it cannot use
+            write_whole(create_compose_store(self._root) / _FILE, msgspec.json.encode(self._lookups), mode=0o600)
         return image

@@ -69,6 +69,7 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.errors import use_labels
 from manor.vagga.id_ranges import maps_for
+from manor.vagga.image_store.location import create_compose_store, find_store
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import Image, locked
 from manor.vagga.project.config import IMAGE_COMMAND, Command
@@ -334,7 +335,7 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
 def _last_built(project: Project) -> list[str]:
     """Return the services whose last image in this checkout came from a Dockerfile."""
     built = []
-    store = project_root(project) / ".vagga"
+    store = find_store(project_root(project))
     for name in (name for name, spec in project.spec.services.items() if spec.build and spec.image):
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             recipe = (store / f"{project.name}-{name}-base/../recipe.json").read_bytes()
@@ -360,6 +361,7 @@ def _load_images(
     if len(diagnostics.errors) > known_errors:
         diagnostics.raise_errors()
     os.chdir(root)
+    create_compose_store(root)
     with tempfile.NamedTemporaryFile("w", dir=root, prefix=".manor-up-", suffix=".yaml") as file:
         file.write(dump({"containers": containers}))
         file.flush()

@@ -37,6 +37,7 @@ from manor.deployment.queries import fetch_base, fetch_default_sandbox, fetch_re
 from manor.model.allowances import Allowances
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
+from manor.vagga.image_store.location import find_store
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
@@ -55,7 +56,7 @@ class ComposeSource(Struct, frozen=True):
 
     @property
     def generated(self) -> Path:
-        return self.root / ".vagga/.compose" / self.name
+        return find_store(self.root) / ".compose" / self.name
 
     @property
     def vagga_file(self) -> Path:
@@ -99,8 +100,7 @@ class Compilation(ComposeSource, frozen=True):
 
     @property
     def role(self) -> ProjectRole:
-        release_file = (self.generated / "release.yaml").relative_to(self.root)
-        return ProjectRole(**self.native.role | {"release": str(release_file)})
+        return ProjectRole(**self.native.role | {"release": str(self.generated / "release.yaml")})
 
     @property
     def restricted_to(self) -> str | None:

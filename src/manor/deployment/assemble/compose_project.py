@@ -1,6 +1,6 @@
 """The steps of `deploy.py` for a Compose project. Functions raise ManorError.
 
-Compiling ends with a vagga.yaml in `.vagga/.compose/PROJECT/`, in which each tag is pinned to the image that the
+Compiling ends with a vagga.yaml in the store's `.compose/PROJECT/`, in which each tag is pinned to the image that the
 cluster runs. vagga builds that here or on a node, and the release then gets what only the images can tell.
 """
 
@@ -67,6 +67,7 @@ from manor.kernel.files import write_whole
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.vagga.builder_choice import BuilderKind
+from manor.vagga.image_store.location import create_compose_store
 
 
 class ComposeProject(Struct, frozen=True):
@@ -159,8 +160,9 @@ def prepare_build(
 
 def _write_records(compiled: Compilation) -> None:
     """Store the cluster's facts for `--show`, and the compiled release, which messages refer to."""
+    create_compose_store(compiled.root)
     directory = compiled.generated
-    make_directories(directory.parent.parent, directory.parent, directory)
+    make_directories(directory.parent, directory)
     stored = compiled.facts.stored
     if compiled.options.remove_orphans:
         stored = replace(stored, current={})

@@ -10,6 +10,7 @@ from pathlib import Path
 from manor.delivery.progress import Display
 from manor.deployment.release import DeployFailed
 from manor.kernel.files import locked_directory
+from manor.vagga.image_store.location import create_compose_store
 
 
 @contextlib.contextmanager
@@ -18,8 +19,8 @@ def lock_generated_files(root: Path, display: Display) -> Iterator[None]:
 
     Hold the lock from compiling until the images are delivered. It covers all project names.
     """
-    generated = root / ".vagga/.compose"
-    make_directories(generated.parent, generated)
+    generated = create_compose_store(root) / ".compose"
+    make_directories(generated)
     with contextlib.ExitStack() as stack:
         try:
             stack.enter_context(locked_directory(generated, fcntl.LOCK_EX | fcntl.LOCK_NB))

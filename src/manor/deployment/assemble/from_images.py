@@ -32,6 +32,7 @@ from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.rules.releases import declaration_problems, declared_role
+from manor.vagga.image_store.location import find_store
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.query_check import promql_problems
 from manor.volumes.mounts import HOST, VolumeMount
@@ -94,7 +95,7 @@ def _with_images(directory: Path, name: str, role: ProjectRole, spec: ReleaseSpe
 
 
 def _find_image(directory: Path, role: str, reference: str) -> tuple[str, Path]:
-    image = directory / reference if "/" in reference else directory / ".vagga" / reference
+    image = directory / reference if "/" in reference else find_store(directory) / reference
     if not image.exists():
         raise DeployFailed(f"{role}: there is no image {image}; leave out --no-build, or name another in {FILE}")
     return find_source(image).name or image.name, image

@@ -17,6 +17,7 @@ from manor.deployment.assemble.checkout import commits_apart, read_origin, uncom
 from manor.deployment.findings import Finding, Severity
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
+from manor.vagga.image_store.location import find_store
 
 
 class Provenance(Struct, frozen=True, kw_only=True):
@@ -120,5 +121,5 @@ def _last_origin(connection: Connection, name: str) -> Origin | None:
 def _has_same_source(provenance: Provenance, other: str, theirs: Origin) -> bool:
     """Return whether `other` came from this source. Without git, the files that its deployment left here tell."""
     if theirs.commit is None:
-        return (provenance.directory / ".vagga/.compose" / other).is_dir()
+        return (find_store(provenance.directory) / ".compose" / other).is_dir()
     return source_hazards.is_same_project(provenance.origin, theirs, None)

@@ -14,6 +14,7 @@ from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_images import is_up_to_date
 from manor.deployment.findings import Finding, Severity
+from manor.vagga.image_store.location import find_store
 
 
 def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) -> Iterator[Finding]:
@@ -22,7 +23,7 @@ def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) 
         if name not in native.images:
             continue
         base = native.containers[native.images[name]]["setup"][0].value
-        root = (native.root / ".vagga" / base).resolve()
+        root = (find_store(native.root) / base).resolve()
         if not root.is_dir():
             continue
         in_layers = partial(locate, lower=list(reversed(shared_layers(root).values())))

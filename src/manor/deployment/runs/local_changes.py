@@ -14,6 +14,7 @@ from manor.compose.spec import ServiceSpec
 from manor.deployment.queries import fetch_base, fetch_default_sandbox
 from manor.http.client import Client, ClientError
 from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.vagga.image_store.location import find_store
 
 
 def undeployed_settings(agent: Client, project: str, version: str | None, service: str, spec: ServiceSpec) -> list[str]:
@@ -45,7 +46,7 @@ def edited_mounts(project: Project, service: str, image: str) -> Iterator[str]:
     built_at = 0.0
     for images in (".roots", f".compose/{project.name}/on-node"):
         with contextlib.suppress(OSError):
-            built_at = max(built_at, (root / ".vagga" / images / image / "files").stat().st_mtime)
+            built_at = max(built_at, (find_store(root) / images / image / "files").stat().st_mtime)
     spec = project.spec.services[service]
     sources = [mount.source for mount in spec.volumes if mount.type == "bind"]
     sources += [config.file for use in spec.configs if (config := project.spec.configs.get(use.source)) and config.file]

@@ -23,6 +23,7 @@ from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
 from manor.vagga.errors import label_options
+from manor.vagga.image_store.location import find_store
 
 CONFIG = "/config/service.yaml"
 
@@ -46,7 +47,7 @@ def _build_and_deliver(cluster: Cluster, agent: Client, compose: Compilation, se
         build_containers(
             compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered", *labels]
         )
-        release = _release(compose, container, compose.root / ".vagga" / container)
+        release = _release(compose, container, find_store(compose.root) / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value
     volumes = list(config.named_volumes)

@@ -15,7 +15,13 @@ from manor.config.errors import ManorError
 from manor.vagga.build.builder import Builder, BuildRequest
 from manor.vagga.build.deploy_checks import find_warnings, is_deployment
 from manor.vagga.build.explain import changes_of
-from manor.vagga.build.garbage_collection import evict_layers, remove_images, remove_paths, trim_buildah_caches
+from manor.vagga.build.garbage_collection import (
+    abandoned_stores,
+    evict_layers,
+    remove_images,
+    remove_paths,
+    trim_buildah_caches,
+)
 from manor.vagga.build.image_lookup import Images, image_key
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.build.workers import run_all
@@ -137,6 +143,7 @@ def build(
         remove_paths(images, release_old_pulls(store, auto_clean, started))
         evict_layers(images)
         trim_buildah_caches(images, built)
+        remove_paths(images, abandoned_stores())
     return found
 
 

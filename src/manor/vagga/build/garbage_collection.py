@@ -21,12 +21,15 @@ from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, notice, warn
 from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.layers import get_layer
+from manor.vagga.image_store.location import cached_stores_directory, find_store, recorded_project
 from manor.vagga.image_store.sparse import size_of
 from manor.vagga.image_store.store import (
     LAST_USE,
+    LEFT_BEHIND_S,
     SHARED_LAYER,
     Image,
     ImageMeta,
+    Store,
     is_in_use,
     locked,
     rename_for_deletion,
@@ -144,6 +147,33 @@ def remove_dangling_links(images: Images) -> None:
                     path.unlink()
 
 
+def abandoned_stores() -> list[Path]:
+    """List the stores in the user's cache whose projects were deleted or moved, or have a `.vagga` by now."""
+    directory = cached_stores_directory()
+    abandoned = []
+    for store in [] if directory is None else _below(directory):
+        # Another process may be deleting the store, or its project may be out of our reach.
+        with contextlib.suppress(OSError):
+            if not _has_project(store) and not _parts_in_use(Store(store)):
+                abandoned.append(store)
+    return abandoned
+
+
+def _has_project(store: Path) -> bool:
+    project = recorded_project(store)
+    if project is None:  # it is being created, or its deletion was interrupted
+        return time.time() - store.stat().st_mtime < LEFT_BEHIND_S
+    return project.exists() and find_store(project) == store
+
+
+def _parts(store: Store) -> list[Path]:
+    return [path for part in (store.roots, store.layers, store.transient) for path in _below(part)]
+
+
+def _parts_in_use(store: Store) -> list[Path]:
+    return [path for path in _parts(store) if is_in_use(path)]
+
+
 def widest_maps(images: Images) -> Maps:
     """Return maps of all 65,536 ids if the user has them, else the largest maps of any container."""
     try:
@@ -180,10 +210,9 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     images.look_again()
     kept = [path for path in reasons if is_in_use(path)]
     if "everything" in actions:
-        parts = [path for part in (store.roots, store.layers, store.transient) for path in _below(part)]
-        kept += [path for path in parts if is_in_use(path)]
+        kept += _parts_in_use(store)
     if kept and "everything" in actions:
-        reasons = {path: "everything" for path in parts if path not in kept and path.name[0] != "."}
+        reasons = {path: "everything" for path in _parts(store) if path not in kept and path.name[0] != "."}
     else:
         reasons = {path: reason for path, reason in reasons.items() if path not in kept}
     if "everything" not in actions and any(path.parent == store.roots for path in reasons):
@@ -244,6 +273,8 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
             yield image.directory, "the configuration does not want it"
     for path in images.store.leftovers(recent=True):
         yield path, "left by an interrupted build"
+    for path in abandoned_stores():
+        yield path, "its project is gone, or has another store"
     for path in unused_layers(images, set()):
         yield path, "made none of the images left"
     for directory in _below(images.store.cache):
@@ -273,8 +304,8 @@ def _everything(images: Images) -> Iterator[tuple[Path, str]]:
     yield store.base, "everything"
     if store.base != store.links:
         for other in _below(store.base.parent):
-            project = other / "project"
-            if project.is_file() and not Path(project.read_text().strip()).exists():
+            project = recorded_project(other)
+            if project is not None and not project.exists():
                 yield other, "its project is gone"
 
 

@@ -10,6 +10,7 @@ import msgspec
 from manor.vagga.build.cache_keys import Versions, digest
 from manor.vagga.errors import NeedsBuild, PreparationError, UnknownVersion
 from manor.vagga.id_ranges import Maps, maps_for
+from manor.vagga.image_store.location import find_store
 from manor.vagga.image_store.store import SHORT, Image, Store
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.project.loader import Project
@@ -24,7 +25,8 @@ class Images:
         self.filled_now: set[str] = set()  # volumes whose init-command this process is running
         self._held: list[int] = []  # locks that protect found images from garbage collection
         settings = project.settings
-        self.store = Store(project.root / ".vagga", settings.directory("storage_dir"), settings.directory("cache_dir"))
+        storage, cache = settings.directory("storage_dir"), settings.directory("cache_dir")
+        self.store = Store(find_store(project.root), storage, cache, project.root)
         self.versions = Versions(self.project.containers, ProjectFiles(self.project.root))
         self._found: dict[str, Image | None] = {}
 

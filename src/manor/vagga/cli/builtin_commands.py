@@ -188,6 +188,7 @@ def _clean_options(options: Options) -> None:
 def _clean(session: Session, chosen: argparse.Namespace) -> int:
     from manor.config.units import parse_duration
     from manor.vagga.build.garbage_collection import clean
+    from manor.vagga.image_store.location import find_store
 
     actions = [name for name in ("old", "unused", "unused_volumes", "everything") if getattr(chosen, name)]
     if not actions:
@@ -196,8 +197,9 @@ def _clean(session: Session, chosen: argparse.Namespace) -> int:
         at_least_s = parse_duration(chosen.at_least) if chosen.at_least else 0.0
     except ValueError as error:
         raise UsageError(f"--at-least: {error}") from None
-    if os.path.isdir(".vagga/.roots") or os.path.isdir(".vagga/.compose"):  # a Compose project has no vagga.yaml
-        generated = sorted(map(str, Path(".vagga/.compose").glob("*/vagga.yaml")))
+    store = find_store(Path.cwd())
+    if (store / ".roots").is_dir() or (store / ".compose").is_dir():  # a Compose project has no vagga.yaml
+        generated = sorted(map(str, store.glob(".compose/*/vagga.yaml")))
         session = Session(replace(session.flags, files=[*generated, *session.flags.files]), is_here=True)
     return clean(session.images, actions, at_least_s, dry_run=chosen.dry_run, as_json=chosen.json)
 

@@ -26,6 +26,7 @@ from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import UNFINISHED, remove_tree, write_whole
 from manor.vagga.errors import PreparationError, notice
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.location import record_project, store_below
 from manor.vagga.settings import user_file
 from manor.vagga.warm_start.plan_cache import cache_directory
 
@@ -84,14 +85,14 @@ class Image:
 
 
 class Store:
-    """A project's image store. `links` is its `.vagga`; `storage` and `cache` come from the settings."""
+    """A project's image store. `links` is from `find_store`; `storage` and `cache` come from the settings."""
 
-    def __init__(self, links: Path, storage: Path | None = None, cache: Path | None = None) -> None:
+    def __init__(
+        self, links: Path, storage: Path | None = None, cache: Path | None = None, project: Path | None = None
+    ) -> None:
         self.links = links
-        self.base = links
-        if storage is not None:
-            digest = hashlib.sha256(os.fsencode(links.parent)).hexdigest()[:SHORT]
-            self.base = storage / f"{links.parent.name}-{digest}"
+        self.project = project or links.parent
+        self.base = links if storage is None else store_below(storage, self.project)
         self.roots, self.versions = self.base / ".roots", self.base / ".versions"
         self.layers, self.steps = self.base / ".layers", self.base / ".steps"
         self.volumes, self.transient = self.base / ".volumes", self.base / ".transient"
@@ -146,7 +147,7 @@ class Store:
             (self.base / ".gitignore").write_text("*\n")
             if self.base != self.links:
                 (self.links / ".gitignore").write_text("*\n")
-                (self.base / "project").write_text(f"{self.links.parent}\n")
+                record_project(self.base, self.project)
 
     # Images
 

@@ -18,6 +18,7 @@ from manor.config.loader import Document, load, parse, read_bounded
 from manor.config.units import Pattern
 from manor.vagga import settings as settings_of
 from manor.vagga.errors import ConfigurationError, warn
+from manor.vagga.image_store.location import find_store
 from manor.vagga.project.config import AnyCommand, Container, Name, reference_problems
 from manor.vagga.settings import ProjectSettings, Settings
 from manor.vagga.warm_start.plan_cache import MARKS, project_above, state
@@ -149,7 +150,8 @@ class _Files:
 
     def _refuse_outside(self, path: Path, shown: str) -> None:
         real = Path(os.path.realpath(path))
-        if not real.is_relative_to(self.project.root):
+        root = self.project.root
+        if not (real.is_relative_to(root) or real.is_relative_to(find_store(root))):  # manor generates files there
             text = f"`{self.shown(path)}` is a link that leads out of the project, to {real}; copy the file into it"
             raise ConfigError([Problem(Position(shown, 1, 1), text)])
 

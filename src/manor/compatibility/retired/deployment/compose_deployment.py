@@ -37,6 +37,7 @@ from manor.http.client import Client
 from manor.model.responses import RoleInfo
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
+from manor.vagga.image_store.location import create_compose_store
 
 
 class ComposeDeployment:
@@ -48,6 +49,7 @@ class ComposeDeployment:
         self.project = self._loaded.project
         self.name = self._loaded.name
         self.root = self._loaded.root
+        create_compose_store(self.root)  # which decides where the file is
         self.vagga_file = self._loaded.vagga_file
         self.native: NativeProject | None = None
 
