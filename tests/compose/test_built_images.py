@@ -268,7 +268,7 @@ def test_only_a_service_that_runs_needs_a_command(project, monkeypatch):  # noqa
     ("source", "cause"),
     [
         ("image: 'oci:image:absent'", "manor: web, worker: cannot pull oci:"),
-        ("build: app", 'manor: web, worker: building at STEP "RUN /absent"'),
+        ("build: app", "manor: web, worker: app/Dockerfile:3 RUN /absent: "),
     ],
 )
 def test_a_failed_build_names_the_services_and_none_of_the_tools(project, monkeypatch, source, cause):  # noqa: F811

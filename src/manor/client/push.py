@@ -66,6 +66,7 @@ class Options:
     dry_run: bool = False
     has_responded: bool = False  # so the address is right, and even the first request waits for a restart
     times: Mapping[bytes, int] | None = None  # of the image's paths, in seconds; None: the time of arrival
+    title: str | None = None  # what the user calls the image, if not SANDBOX/NAME
 
 
 def push(options: Options, agent: Client, display: Display) -> int:
@@ -130,9 +131,8 @@ class _Push:
         if self.manifest.version > 1:
             self._negotiate_format(asked, targets, nodes)
         size = sum(entry.size for entry in self.manifest.objects.values())
-        say_detail(
-            display, f"{options.sandbox}/{self.name} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}"
-        )
+        title = options.title or f"{options.sandbox}/{self.name}"
+        say_detail(display, f"{title} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
         if options.dry_run:
             return 0
         first = self._deliver_to_first(asked, targets, nodes)

@@ -173,9 +173,14 @@ def show_row(display: Display, name: str, state: str) -> None:
     (display.inner if isinstance(display, QuietDisplay) else display).node(name, state)
 
 
+def is_live(display: Display) -> bool:
+    """Return whether a row's next state replaces its last one, as on a terminal."""
+    return isinstance(display.inner if isinstance(display, QuietDisplay) else display, TerminalDisplay)
+
+
 def show_transient(display: Display, name: str, state: str) -> None:
     """Show a state only on a terminal, where the next one replaces it."""
-    if isinstance(display.inner if isinstance(display, QuietDisplay) else display, TerminalDisplay):
+    if is_live(display):
         show_row(display, name, state)
 
 

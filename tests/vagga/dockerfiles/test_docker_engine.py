@@ -62,6 +62,22 @@ def test_the_engine_is_the_default_and_builds_the_recorded_image(build, project)
     assert observations((root / "observed").read_text(), config) == json.loads(RECORDING.read_text())["observations"]
 
 
+def test_a_labelled_build_shows_the_instructions_as_they_are_written(build):
+    lines = [
+        "FROM base AS first",
+        "ARG TOKEN",
+        'RUN test -n "$TOKEN"',
+        "FROM first",
+        "COPY one.txt /",
+        "RUN ! : $TOKEN",
+    ]
+    step = {"context": "app", "text": "\n".join(lines), "args": {"TOKEN": "hunter2"}}
+    output = build(f"!Dockerfile {json.dumps(step)}", "--label=c=web", status=121)
+    for number in (1, 3, 5, 6):
+        assert f"web: app/Dockerfile:{number} {lines[number - 1]}\n" in output, output
+    assert "hunter2" not in output, output
+
+
 def test_another_builder_keeps_an_image_that_is_up_to_date(build):
     step = '!Dockerfile { context: app, text: "FROM scratch\\nCOPY one.txt /" }'
     assert "building with docker" in build(step)

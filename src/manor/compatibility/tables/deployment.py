@@ -76,6 +76,8 @@ CHANGES = Changes(
         "deployment.assemble.build_images:OUTDATED": "compatibility.retired.unused.deployment:OUTDATED",
         "deployment.assemble.build_images:build": "compatibility.retired.deployment.builds:build",
         "deployment.assemble.build_images:build_roles": "compatibility.retired.deployment.builds:build_roles",
+        "deployment.assemble.build_images:show_progress": "compatibility.retired.deployment.builds:show_progress",
+        "deployment.assemble.build_images:shown_labels": "compatibility.retired.deployment.builds:shown_labels",
         "deployment.assemble.built_secrets:review_secret_files": "compatibility.retired.deployment.checks:review_secret_files",
         "deployment.assemble.compose_project:ARCHITECTURES": "deployment.assemble.compilation:ARCHITECTURES",
         "deployment.assemble.compose_project:ComposeDeployment": "compatibility.retired.deployment.compose_deployment:ComposeDeployment",

@@ -10,16 +10,18 @@ import select
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
 from manor.delivery.progress import Display, QuietDisplay, show_row
+from manor.deployment.assemble.build_progress import BuildProgress
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.kernel.startup import importing
+from manor.vagga.activity import Activity
 from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
 from manor.vagga.errors import label_options
 from manor.vagga.standby import run_in_standby
@@ -48,11 +50,13 @@ _WARNING: Final = re.compile("(vagga|manor): warning: ")
 class BuildOutput:
     """Shows the lines that vagga prints, here or on a node, and keeps those that would explain a failure."""
 
-    def __init__(self, display: Display, lines_kept: int) -> None:
+    def __init__(self, display: Display, lines_kept: int, labels: Collection[str] = ()) -> None:
         self.last_lines = collections.deque[str](maxlen=lines_kept)
         self.builders = set[str]()
         self.is_built = False
+        self.progress = BuildProgress(display)
         self._display = display
+        self._labels = labels
         self._prefixes = set[str]()
         self._last_prefix = ""
 
@@ -74,12 +78,7 @@ class BuildOutput:
         if _WARNING.search(line):
             self._display.say(line)
         elif not self.is_built:
-            show_progress(self._display, line)
-
-
-def shown_labels(display: Display, labels: Mapping[str, str]) -> dict[str, str]:
-    """Return the labels of a build's containers, or none if the user has asked for details."""
-    return dict(labels) if isinstance(display, QuietDisplay) else {}
+            self.progress.show(line, Activity.parse(line, self._labels))
 
 
 def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
@@ -110,9 +109,7 @@ def build_role_images(
 ) -> None:
     """Build the roles' images. A dry run does so too: only the result tells which services would change."""
     if command := build_command(options, file):
-        build_containers(
-            directory, images_of(roles), display, [*command, *label_options(shown_labels(display, labels))]
-        )
+        build_containers(directory, images_of(roles), display, command, labels)
 
 
 def images_of(roles: Mapping[str, ProjectRole]) -> list[str]:
@@ -133,15 +130,19 @@ def build_command(options: DeployOptions, file: Path | None) -> list[str] | None
     return command + ["--refresh"] * options.pull
 
 
-def build_containers(directory: Path, images: Sequence[str], display: Display, command: Sequence[str]) -> None:
-    """Build the images with vagga, which skips those that are up to date."""
-    with running_build(directory, images, display, command) as is_building:
+def build_containers(
+    directory: Path, images: Sequence[str], display: Display, command: Sequence[str], labels: Mapping[str, str] = {}
+) -> None:
+    """Build the images with vagga, which skips those that are up to date. The output calls them by their `labels`."""
+    with running_build(directory, images, display, command, labels) as is_building:
         if is_building:
             preload_steps()
 
 
 @contextlib.contextmanager
-def running_build(directory: Path, images: Sequence[str], display: Display, command: Sequence[str]) -> Iterator[bool]:
+def running_build(
+    directory: Path, images: Sequence[str], display: Display, command: Sequence[str], labels: Mapping[str, str] = {}
+) -> Iterator[bool]:
     """Start vagga, and wait for the images at the end of the block. Its cleanup continues in the background.
 
     Yields False if the first image is ready at once.
@@ -150,9 +151,10 @@ def running_build(directory: Path, images: Sequence[str], display: Display, comm
     if not containers:
         yield False
         return
-    output = BuildOutput(display, LAST_LINES)
-    process = run_in_standby(directory, [*command, *containers]) or subprocess.Popen(
-        [_vagga(), *command, *containers], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+    output = BuildOutput(display, LAST_LINES, labels.values())
+    arguments = [*command, *label_options(labels), *containers]
+    process = run_in_standby(directory, arguments) or subprocess.Popen(
+        [_vagga(), *arguments], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
     )  # fmt: skip
 
@@ -166,12 +168,12 @@ def running_build(directory: Path, images: Sequence[str], display: Display, comm
     relaying = threading.Thread(target=relay, name="vagga-output")
     relaying.start()  # Python waits for it at exit
     assert process.stdout is not None
-    with process.stdout:
+    with process.stdout, output.progress.running():
         yield not select.select([process.stdout], [], [], UP_TO_DATE_WITHIN_S)[0]
         names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
-    if len(names) < len(containers):
-        relaying.join()
-        raise DeployFailed("\n    ".join(["the build failed:", *output.last_lines]))
+        if len(names) < len(containers):
+            relaying.join()
+            raise DeployFailed("\n    ".join(["the build failed:", *output.last_lines]))
     output.is_built = True
     builders = output.builders
     if output.last_lines or not isinstance(display, QuietDisplay):
@@ -188,13 +190,6 @@ def preload_steps() -> None:
 def is_up_to_date(directory: Path, file: Path, container: str) -> bool:
     command = [_vagga(), "--file", str(file), "_build", "--layered", "--explain", container]
     return subprocess.run(command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True).returncode == 0
-
-
-def show_progress(display: Display, line: str) -> None:
-    if sys.stdout.isatty():
-        show_row(display, "build", line[:100])
-    else:
-        show_row(display, "build", "running" if isinstance(display, QuietDisplay) else line)
 
 
 def _vagga() -> str:

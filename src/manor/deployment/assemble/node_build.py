@@ -29,12 +29,13 @@ from manor.delivery.names import check_image_name
 from manor.delivery.progress import Display, say_detail, show_row
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_context import IMAGE_FILES, BuildContext
-from manor.deployment.assemble.build_images import LAST_LINES, BuildOutput, shown_labels
+from manor.deployment.assemble.build_images import LAST_LINES, BuildOutput
 from manor.deployment.assemble.compilation import ARCHITECTURES, Compilation
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.missing_images import images_to_send
 from manor.deployment.queries import fetch_base
 from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.upload_progress import upload_display
 from manor.http.client import Client, ClientError, Refused
 from manor.model.responses import NodeInfo
 from manor.vagga.inputs.build_credentials import VARIABLE
@@ -137,8 +138,7 @@ class NodeBuild:
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
         wanted = sorted({*role.images.values()})
-        labels = shown_labels(self._display, compose.native.labels)
-        self._ask(protocol.Build(dump({"containers": containers}), wanted, refresh, sealed, labels))
+        self._ask(protocol.Build(dump({"containers": containers}), wanted, refresh, sealed, compose.native.labels))
         paths = self._describe_all(self._follow())
         show_row(self._display, "build", "ready")
         images = {process: paths[container] for process, container in role.images.items()}
@@ -163,7 +163,8 @@ class NodeBuild:
         others = [name for name, node in nodes.items() if name != self._node and _accepts(node, release.sandbox)]
         for name, id in ids.items():
             image = {"sandbox": release.sandbox, "name": name, "id": id}
-            if Spread(self._agent, self._display, image, others, self._node).run("all", SPREAD_WITHIN_S):
+            display = upload_display(self._display, release, name)
+            if Spread(self._agent, display, image, others, self._node).run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
     def _step_for_node(self, step: Tagged, synced: protocol.Reply) -> Tagged:
@@ -195,15 +196,16 @@ class NodeBuild:
         return reply
 
     def _follow(self) -> list[str]:
-        output = BuildOutput(self._display, 2 * LAST_LINES)
-        while True:
-            reply = self._exchange(protocol.Poll())
-            for line in reply.lines:
-                output.add(line)
-            if reply.error:
-                raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *output.last_lines]))
-            if reply.images is not None:
-                return reply.images
+        output = BuildOutput(self._display, 2 * LAST_LINES, self._compose.native.labels.values())
+        with output.progress.running():
+            while True:
+                reply = self._exchange(protocol.Poll())
+                for line in reply.lines:
+                    output.add(line)
+                if reply.error:
+                    raise DeployFailed("\n    ".join([f"{self._node}: {reply.error}:", *output.last_lines]))
+                if reply.images is not None:
+                    return reply.images
 
     def _describe_all(self, names: list[str]) -> dict[str, str]:
         """Describe the images and their layers in place of earlier versions. Return their roots by container."""

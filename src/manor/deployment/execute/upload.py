@@ -23,6 +23,7 @@ from manor.deployment.execute.publish_release import publish_release
 from manor.deployment.execute.updates import seen_release
 from manor.deployment.missing_images import images_to_send
 from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.upload_progress import describe_image, upload_display
 from manor.http.client import Client
 from manor.model.responses import RoleInfo
 from manor.provision.clusters import Cluster
@@ -102,8 +103,9 @@ def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publis
         options = Options(
             image=path, sandbox=release.sandbox, name=name, way=transport, has_responded=True,
             role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
+            title=describe_image(release, name),
         )  # fmt: skip
-        if push(options, agent, display):
+        if push(options, agent, upload_display(display, release, name)):
             raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
     has_several = release.other_images or release.layers()

@@ -22,7 +22,6 @@ from manor.lithos.formats.container_file import read_container
 from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.provision.clusters import Cluster
-from manor.vagga.errors import label_options
 from manor.vagga.image_store.location import find_store
 
 CONFIG = "/config/service.yaml"
@@ -43,10 +42,8 @@ def _build_and_deliver(cluster: Cluster, agent: Client, compose: Compilation, se
             release = _release(compose, container, Path(built.image))
             on_node.deliver(release)
     else:
-        labels = label_options(compose.native.labels)
-        build_containers(
-            compose.root, [container], display, ["--file", str(compose.vagga_file), "_build", "--layered", *labels]
-        )
+        command = ["--file", str(compose.vagga_file), "_build", "--layered"]
+        build_containers(compose.root, [container], display, command, compose.native.labels)
         release = _release(compose, container, find_store(compose.root) / container)
         deliver(cluster, release, display, publish=False)
     config = read_container(find_source(release.image).root, CONFIG).value

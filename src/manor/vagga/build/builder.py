@@ -23,6 +23,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.kernel import mounts
+from manor.vagga.activity import Activity
 from manor.vagga.build.cache_keys import RecipeStep, Versions, digest
 from manor.vagga.build.user_namespace import CallParent
 from manor.vagga.errors import (
@@ -194,7 +195,7 @@ class Builder:
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
 
     def _header(self, step: str, activity: str) -> str:
-        return f"{self._order.name} {step}" if self._label is None else f"{self._label}: {activity}"
+        return f"{self._order.name} {step}" if self._label is None else str(Activity(self._label, activity))
 
     def _is_doubted(self, step: Step, key: str) -> bool:
         cached = find_step_layers(self._order.store, key) if step.remote else []
@@ -344,11 +345,16 @@ class Builder:
             (pulled for layer in done.layers for pulled in read_pulled(layer.directory)),
         )
         mark_synced(layer for layer in done.layers if layer.directory.parent == order.store.layers)
-        if not is_quiet() and self._label is None:
-            seconds = time.time() - self._began
-            counts = f"{done.reused} steps cached, {done.made} run"
-            print(f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}", file=sys.stderr, flush=True)
+        if not is_quiet():
+            print(self._summary(image), file=sys.stderr, flush=True)
         return image.directory.name
+
+    def _summary(self, image: Image) -> str:
+        if self._label is not None:
+            return str(Activity(self._label, None))
+        seconds = time.time() - self._began
+        counts = f"{self._done.reused} steps cached, {self._done.made} run"
+        return f"vagga: {image.directory.name} built in {seconds:.1f} s; {counts}"
 
     def _write_root(self, root: Path) -> tuple[Merged, tuple[str, ...]]:
         """Return the index of the image's own files, and the shared layers that have the rest."""

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from manor.vagga.activity import Activity
 from manor.vagga.errors import label_of, notice
 
 LAST_LINES: Final = 50  # shown when a build fails
@@ -28,6 +30,7 @@ class Progress:
         self._redraws = several and os.isatty(2)
         self._said: dict[str, deque[str]] = {}
         self._busy: dict[str, tuple[str, str]] = {}  # builder -> its step, the last line of that
+        self._began_at: dict[str, float] = {}  # of the steps of labelled builds
         self._drawn = 0
 
     def say(self, name: str, lines: Sequence[bytes]) -> None:
@@ -43,17 +46,26 @@ class Progress:
         step, last = self._busy.get(name, (label, ""))
         notices = (NOTICE, notice(""))
         for text in texts:
-            if text.startswith((f"{name} ", f"{label}: ")):
+            if Activity.parse(text, [label]):
+                step, last = text, ""
+                self._began_at[name] = time.monotonic()
+            elif text.startswith(f"{name} "):
                 step, last = text, ""
             elif text.strip() and not text.startswith(notices):
                 last = text.rpartition("\r")[2]
         self._busy[name] = (step, last)
         self._draw([text for text in texts if text.startswith(notices)])
 
+    def tick(self) -> None:
+        """Bring the seconds of the steps up to date."""
+        if self._began_at:
+            self._draw([])
+
     def end(self, name: str, *, failed: bool) -> None:
         """Remove a finished build's status line; after a failure, show its last output."""
         if self._redraws:
             self._busy.pop(name, None)
+            self._began_at.pop(name, None)
             said = self._said.pop(name, ())
             self._draw([f"[{label_of(name) or name}] {text}" for text in said] if failed else [])
 
@@ -65,10 +77,16 @@ class Progress:
     def _draw(self, staying: Sequence[str]) -> None:
         back = _BACK_OVER.format(self._drawn) + _CLEAR_BELOW if self._drawn else ""
         kept = "".join(f"{text}\n" for text in staying)
-        lines = "".join(f"{_printable(f'{step}  {last}')}\n" for step, last in self._busy.values())
+        lines = "".join(f"{self._status_line(name)}\n" for name in self._busy)
         sys.stderr.write(f"{back}{kept}{_NO_WRAPPING}{lines}{_WRAPPING}")
         sys.stderr.flush()
         self._drawn = len(self._busy)
+
+    def _status_line(self, name: str) -> str:
+        step, last = self._busy[name]
+        if name in self._began_at:
+            step += f" ({int(time.monotonic() - self._began_at[name])} s)"
+        return _printable(f"{step}  {last}")
 
 
 def _printable(text: str) -> str:

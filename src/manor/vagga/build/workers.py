@@ -26,6 +26,7 @@ from manor.vagga.errors import (
 )
 
 BLOCK_BYTES: Final = 65536
+_TICK_MS: Final = 1000
 
 
 class _Result(msgspec.Struct, omit_defaults=True):
@@ -123,7 +124,8 @@ def _relay(workers: Sequence[_Worker], progress: Progress) -> _Worker:
     for worker in workers:
         poll.register(worker.output, select.POLLIN)
     while True:
-        for fd, _ in poll.poll():
+        progress.tick()
+        for fd, _ in poll.poll(_TICK_MS):
             worker = next(worker for worker in workers if worker.output == fd)
             block = os.read(fd, BLOCK_BYTES)
             lines, newline, rest = (worker.rest + block).rpartition(b"\n")

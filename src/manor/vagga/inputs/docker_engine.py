@@ -119,6 +119,7 @@ def build_into_layout(
     architecture: str | None,
     to: Path,
     on_add: OnAdd | None = None,
+    rewrite: Callable[[bytes], bytes] | None = None,
 ) -> None:
     """Build and export with an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
     destination = str(layout.directory).replace('"', '""')  # the option is a line of CSV
@@ -126,6 +127,7 @@ def build_into_layout(
         [f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments],
         secret_values,
         on_add,
+        rewrite,
     )
     for blob in layout.take_image(architecture, to):
         blob.chmod(0o644)
@@ -139,13 +141,14 @@ def tagged_build(
     to: Path,
     layout: KeptLayout | None = None,
     on_add: OnAdd | None = None,
+    rewrite: Callable[[bytes], bytes] | None = None,
 ) -> Iterator[str]:
     """Run `docker buildx build`, export the image, and yield the tag that it has in the engine until the block ends.
 
     The engine sends all layers, but those that `layout` has are not hashed and written again.
     """
     tag = f"manor-build:{secrets.token_hex(8)}"
-    _build(["--load", f"--tag={tag}", *arguments], secret_values, on_add)
+    _build(["--load", f"--tag={tag}", *arguments], secret_values, on_add, rewrite)
     try:
         began = time.monotonic()
         _export(tag, to, layout=layout)
@@ -168,7 +171,12 @@ def _suggest_faster_builder(seconds: float) -> None:
         )
 
 
-def _build(arguments: Sequence[str], secret_values: Iterable[str], on_add: OnAdd | None) -> None:
+def _build(
+    arguments: Sequence[str],
+    secret_values: Iterable[str],
+    on_add: OnAdd | None,
+    rewrite: Callable[[bytes], bytes] | None,
+) -> None:
     command = ["docker", "buildx", "build", "--progress=plain", *arguments]
     variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
     variables.setdefault("GOGC", "800")  # by default, garbage collection is a quarter of the cost of receiving a layer
@@ -178,13 +186,13 @@ def _build(arguments: Sequence[str], secret_values: Iterable[str], on_add: OnAdd
     ) as process:
         assert process.stdout is not None
         for block in Redactor(secret_values).stream(process.stdout):
-            text = block.decode(errors="replace")
-            last.extend(text.splitlines())
             if on_add is not None:
-                for instruction in _ADD_STEP.findall(text):
+                for instruction in _ADD_STEP.findall(block.decode(errors="replace")):
                     on_add(instruction)
+            shown = block if rewrite is None else rewrite(block)
+            last.extend(shown.decode(errors="replace").splitlines())
             if not is_quiet():
-                sys.stderr.buffer.write(block)
+                sys.stderr.buffer.write(shown)
                 sys.stderr.flush()
     if process.returncode:
         causes = [line for line in last if line.startswith("ERROR")] or list(last)

@@ -88,6 +88,14 @@ class Instruction(NamedTuple):
         return is_unchecked_add and any(re.search("[:@$]", source) for source in split(self.rest)[:-1])
 
 
+class StageLine(NamedTuple):
+    """A text that a builder gets for the Dockerfile's instruction at `line`. `stage` is what it calls the stage."""
+
+    stage: str
+    line: int
+    text: str
+
+
 class Heredoc(NamedTuple):
     name: str
     text: str
@@ -158,6 +166,7 @@ class ParsedDockerfile:
         uses_ssh: whether the build may need the SSH agent.
         may_download: whether the result may depend on a server's response.
         start_interval_s: of the HEALTHCHECK that the result has. Older buildah rejects the option.
+        written: the text of each instruction, without its here-documents, by its first line.
         problem: why the file could not be read; see `read_dockerfile`.
     """
 
@@ -172,6 +181,7 @@ class ParsedDockerfile:
         self._is_understood = _has_dockers_syntax(text, args)
         image_contexts = (*self.setting.images, *self.setting.built)
         self._contexts = {short_name(name): name for name in (*image_contexts, *self.setting.directories)}
+        self.written: dict[int, str] = {}
         instructions = list(self._instructions(text))
         automatic = self.setting.automatic_args
         hidden = _args_with_defaults(instruction for instruction, _ in instructions)
@@ -220,16 +230,28 @@ class ParsedDockerfile:
         prologue: Sequence[str] = (),
         rewriter: Rewriter | None = None,
     ) -> str:
+        """Return the text of `render_lines`."""
+        return join_lines(self.render_lines(local_names, digest, prologue, rewriter))
+
+    def render_lines(
+        self,
+        local_names: Mapping[BaseImage, str],
+        digest: Callable[[str | None], str] | None = None,
+        prologue: Sequence[str] = (),
+        rewriter: Rewriter | None = None,
+    ) -> list[StageLine]:
         """Write the needed stages with their images renamed, and `prologue` at the start of each that has a RUN.
+
+        The stages are numbered from 1. A line that is added belongs to the instruction that it is added for.
 
         `digest` is for a caller whose rewriter gives mounts no cache key. It is called with a mounted path of the
         context, or with None for a stage or an image, and its result is added as an ARG.
         """
-        lines = ["# escape=`"] * (self.escape == "`")
-        lines += [f"ARG {one.rest}" for one in self._preamble if rewriter is None]
+        lines = [StageLine("", 1, "# escape=`")] * (self.escape == "`")
+        lines += [StageLine("", one.line, f"ARG {one.rest}") for one in self._preamble if rewriter is None]
         # buildah would carry one stage's platform over to the next.
         names_platforms = any(self._stages[number].base.architecture for number in self._needed)
-        for number in sorted(self._needed):
+        for position, number in enumerate(sorted(self._needed), start=1):
 
             def rename(source: BaseImage, number: int = number) -> str:
                 if self._is_stage(source.name, before=number):
@@ -242,21 +264,31 @@ class ParsedDockerfile:
 
             stage = self._stages[number]
             platform = f"--platform=linux/{self._architecture(number)} " if names_platforms else ""
-            lines += [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
-            lines += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
+            start = [f"FROM {platform}{rename(stage.base)} AS stage{number}"]
+            start += prologue if any(one.keyword == "RUN" for one in stage.body) else ()
             if rewriter is not None:
-                lines += rewriter.begin_stage(number, self._base(number))
+                start += rewriter.begin_stage(number, self._base(number))
+            lines += [StageLine(str(position), stage.body[0].line, text) for text in start]
             body = list(map(rename_sources, stage.body[1:]))
             if rewriter is not None:
-                body = [new for old in body for new in rewriter.rewrite(old)]
-                body += rewriter.end_stage()
+                body = [new._replace(line=old.line) for old in body for new in rewriter.rewrite(old)]
+                body += [new._replace(line=stage.body[-1].line) for new in rewriter.end_stage()]
             for one in body:
                 flags = re.sub(r"--link(=\w+)?\s+", "", one.flags)  # a caching hint that older buildah rejects
                 flags = _START_INTERVAL.sub("", flags)
+                texts = [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
                 if digest and (digests := [digest(source) for source in _bind_sources(flags)]):
-                    lines.append(f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
-                lines += [f"{one.keyword} {flags}{one.rest}", *one.heredocs]
-        return "\n".join([*lines, ""])
+                    texts.insert(0, f"ARG VAGGA_MOUNTED={'-'.join(digests)}")
+                lines += [StageLine(str(position), one.line, text) for text in texts]
+        return lines
+
+    def written_lines(self) -> list[StageLine]:
+        """Return the instructions of the needed stages as they were written, with BuildKit's names of the stages."""
+        return [
+            StageLine(self._stages[number].name or f"stage-{number}", one.line, self.written[one.line])
+            for number in sorted(self._needed)
+            for one in self._stages[number].body
+        ]
 
     def has_stage_like(self, image: BaseImage) -> bool:
         """Return whether a context that replaces this image would, in Docker, also drop a stage's instructions."""
@@ -427,7 +459,8 @@ class ParsedDockerfile:
             parts = [line.lstrip()]
             while parts[-1].endswith(self.escape):
                 parts[-1:] = [parts[-1][:-1], next(code, (0, ""))[1]]
-            found = _INSTRUCTION.fullmatch("".join(parts))
+            self.written[number] = "".join(parts)
+            found = _INSTRUCTION.fullmatch(self.written[number])
             assert found is not None
             onbuild, word, flags, rest = found.groups()
             if (keyword := word.upper()) not in KEYWORDS:
@@ -444,6 +477,10 @@ class ParsedDockerfile:
 
     def error(self, line: int, text: str) -> ConfigurationError:
         return ConfigurationError(f"{self._file}:{line}:1: {text}")
+
+
+def join_lines(lines: Iterable[StageLine]) -> str:
+    return "".join(f"{line.text}\n" for line in lines)
 
 
 def read_dockerfile(

@@ -317,10 +317,11 @@ class BuildRoot:
         environ: Mapping[str, str] = {},
         observe: Callable[[bytes], None] | None = None,
         hide: re.Pattern[bytes] | None = None,
+        rewrite: Callable[[bytes], bytes] | None = None,
     ) -> None:
         """Run a host program in the build's user namespace, in a PID namespace that dies with this process.
 
-        What matches `hide` is left out of its output.
+        What matches `hide` is left out of its output. `rewrite` changes the lines that are shown, but not the log.
         """
         wrapped = [*DIES_WITH_CALLER, *words]
         variables = {"PATH": PATH, "HOME": "/", "LANG": "C.UTF-8", **self.proxies(), **environ}
@@ -328,7 +329,7 @@ class BuildRoot:
             wrapped, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
         ) as process:
             assert process.stdout is not None
-            last = self._relay(os.dup(process.stdout.fileno()), observe, hide)
+            last = self._relay(os.dup(process.stdout.fileno()), observe, hide, rewrite)
         _check(words, process.returncode, last)
 
     def environment(self) -> dict[str, str]:
@@ -411,7 +412,11 @@ class BuildRoot:
             return False
 
     def _relay(
-        self, output: int, observe: Callable[[bytes], None] | None = None, hide: re.Pattern[bytes] | None = None
+        self,
+        output: int,
+        observe: Callable[[bytes], None] | None = None,
+        hide: re.Pattern[bytes] | None = None,
+        rewrite: Callable[[bytes], bytes] | None = None,
     ) -> list[str]:
         """Copy output to stderr and the log with secrets masked, and return its last lines. `observe` gets it too."""
         last: deque[str] = deque(maxlen=LAST_LINES)
@@ -423,6 +428,8 @@ class BuildRoot:
                 self._log.write(block)
                 if observe is not None:
                     observe(block)
+                if rewrite is not None:
+                    block = rewrite(block)
                 if not is_quiet():
                     sys.stderr.buffer.write(block)
                     sys.stderr.flush()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -55,7 +55,12 @@ class BuildahFailed(StepFailed):
 
 
 def run_sandboxed(
-    guest: BuildRoot, cache: Path, job: Path, commands: Sequence[Sequence[str]], mounts: dict[str, str]
+    guest: BuildRoot,
+    cache: Path,
+    job: Path,
+    commands: Sequence[Sequence[str]],
+    mounts: dict[str, str],
+    rewrite: Callable[[bytes], bytes] | None = None,
 ) -> list[str]:
     """Run commands with the host's programs, the job directory, this Dockerfile's layer cache and read-only mounts.
 
@@ -69,6 +74,7 @@ def run_sandboxed(
             environ=environ,
             observe=lambda lines: steps.extend(step_ids(lines)),
             hide=KEY_VARIABLE,
+            rewrite=rewrite,
         )
     except StepFailed as error:
         causes = re.findall(r"(?m)^Error: (.*)", error.output) or error.output.splitlines() or ["no output"]

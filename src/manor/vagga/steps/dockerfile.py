@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
-from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet, notice
+from manor.vagga.errors import ConfigurationError, PreparationError, is_quiet, label_of, notice
 from manor.vagga.image_store.buildah_history import record_build, record_failure
 from manor.vagga.image_store.buildah_storage import COMMITTED, has_image, stored_diff_ids
 from manor.vagga.image_store.kept_layout import KeptLayout
@@ -42,11 +42,13 @@ from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
 from manor.vagga.inputs.context_reads import ContextReads
+from manor.vagga.inputs.dockerfile_progress import BuildahProgress, BuildKitProgress
 from manor.vagga.inputs.dockerfile_syntax import (
     BaseImage,
     BuildSetting,
     ParsedDockerfile,
     find_dockerfile,
+    join_lines,
     may_download,
     read_dockerfile,
 )
@@ -292,13 +294,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             masked = read_secrets(paths.values())
             tag = None
             added: list[str] = []
+            label = label_of(fetcher.container)
+            rewrite = BuildKitProgress(label, self.file, parsed).rewrite if label else None
             with fetcher.kept_layout(self._build_name) as layout:
                 if docker_engine.exports_layouts():
                     docker_engine.build_into_layout(
-                        options, masked, layout, self.architecture, job / "image", added.append
+                        options, masked, layout, self.architecture, job / "image", added.append, rewrite
                     )
                 else:
-                    build = docker_engine.tagged_build(options, masked, job / "image", layout, added.append)
+                    build = docker_engine.tagged_build(options, masked, job / "image", layout, added.append, rewrite)
                     tag = fetcher.held.enter_context(build)
         result = {"image": str(job / "image"), "inputs": str(job / "inputs.json")}
         return {**result, "pulled": pulled, "tag": tag, "downloads": downloads or may_download(added)}
@@ -386,8 +390,10 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         downloads = parsed.may_download or DOWNLOADS in guest.state.tools
         mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), downloads)
         translation = Translation(parsed, configs, staged, version, mount_keys)
-        text = parsed.render(names, prologue=prologue, rewriter=translation)
-        text, final_settings = split_final_settings(text)
+        rendered = parsed.render_lines(names, prologue=prologue, rewriter=translation)
+        text, final_settings = split_final_settings(join_lines(rendered))
+        label = label_of(guest.container)
+        rewrite = BuildahProgress(label, self.file, parsed, rendered).rewrite if label else None
         (job / "Dockerfile").write_text(text)
         shared[SCRIPTS] = str(job / "staged")
         options.append(f"--build-context={STAGED}=/job/staged")
@@ -420,7 +426,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                 if not has_image(cache, tag, linked / str(number))
             ]
             try:
-                steps = run_sandboxed(guest, cache, job, imports + commands, {"/bases": str(linked), **shared})
+                steps = run_sandboxed(guest, cache, job, imports + commands, {"/bases": str(linked), **shared}, rewrite)
             except BuildahFailed as error:
                 with contextlib.suppress(OSError):  # the disk may be full
                     record_failure(cache, variant, [*error.steps, *base_tags], owner)

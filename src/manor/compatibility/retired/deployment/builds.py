@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 from manor.compatibility.retired.deployment.forms import as_options
-from manor.delivery.progress import Display
+from manor.delivery.progress import Display, QuietDisplay
 from manor.deployment.assemble.build_images import build_command, images_of, running_build
+from manor.deployment.assemble.build_progress import BuildProgress
 from manor.deployment.manifest import ProjectRole
 
 
@@ -35,3 +36,12 @@ def build(
     with running_build(directory, images, display, command) as is_building:
         if is_building:
             meanwhile()
+
+
+def shown_labels(display: Display, labels: Mapping[str, str]) -> dict[str, str]:
+    """Return the labels of a build's containers, or none if the user has asked for details."""
+    return dict(labels) if isinstance(display, QuietDisplay) else {}
+
+
+def show_progress(display: Display, line: str) -> None:
+    BuildProgress(display).show(line, None)
