@@ -251,6 +251,7 @@ class Recovery:
     position: int  # that it must reach
     end: int = 0  # that it must not pass
     timeline: int = 0  # that it must follow, if that is not the base's
+    forked_at: int = 0  # the position at which that one has left the base's
 
 
 @dataclass(frozen=True, slots=True)

@@ -38,6 +38,8 @@ def plan_or_advise(request: RestoreRequest, plan: Callable[[RestoreRequest], Res
         return plan(request)
     except UnsavedContent as refusal:
         advice = describe_nearest_moments(refusal, lambda moment: plan(replace(request, at=moment)))
+        if "/" not in request.name:
+            advice += f". A volume that has that moment can be restored by itself, as {request.name}/VOLUME"
         raise UnclearChoice(f"{refusal}; {advice}") from None
 
 

@@ -75,8 +75,8 @@ def _reserve_timelines(
     target: Target, snapshot: BackupSnapshot, restored: Restored, servers: Mapping[str, Server]
 ) -> list[DataDirectory]:
     """Return the data directories that can begin a timeline, after telling them which ones are taken."""
-    timeline = 0 if restored.recovery is None else restored.recovery.timeline
-    found = (DataDirectory(restored.data, path, timeline) for path, server in servers.items() if server is POSTGRES)
+    fork = () if restored.recovery is None else (restored.recovery.timeline, restored.recovery.forked_at)
+    found = (DataDirectory(restored.data, path, *fork) for path, server in servers.items() if server is POSTGRES)
     recovering = [directory for directory in found if directory.can_recover]
     for directory in recovering:
         directory.reserve_timelines(snapshot.last_timeline, [*replaced_contents(target.path), target.path])

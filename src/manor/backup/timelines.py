@@ -49,6 +49,7 @@ class DataDirectory:
     volume: Path
     path: str  # relative to the volume
     timeline: int = 0  # that a recovery must follow, if that is not the one in `pg_control`
+    forked_at: int = 0  # the position at which that timeline has begun
 
     @property
     def control(self) -> Control:
@@ -88,6 +89,10 @@ class DataDirectory:
             if (name := _history_name(timeline)) not in present:
                 unknown = self._deduce_history(control) if timeline == control.timeline else b"# abandoned\n"
                 self._write(f"pg_wal/{name}", histories.get(name, unknown))
+        # The second copy of a lost node's WAL has no history files, and another content's may be a deduced one.
+        if self.timeline and (name := _history_name(self.timeline)) not in present:
+            inherited = self._read(f"pg_wal/{_history_name(control.timeline)}")
+            self._write(f"pg_wal/{name}", inherited + _history_line(control.timeline, self.forked_at).encode())
 
     def request_recovery(self, settings: str = "") -> None:
         """Make the next start an archive recovery. At its end, the server puts its own settings back."""
@@ -145,8 +150,7 @@ class DataDirectory:
         with wal_files.opened(self.volume, f"{self.path}/pg_wal/{name}") as file:
             offsets = range(0, control.redo - start + 1, page_bytes)
             timelines = {_PAGE_HEADER.unpack(os.pread(file, _PAGE_HEADER.size, offset))[0] for offset in offsets}
-        place = f"{start >> 32:X}/{start & 0xFFFFFFFF:X}"
-        lines = [f"{earlier}\t{place}\tdeduced\n" for earlier in sorted(timelines) if 0 < earlier < control.timeline]
+        lines = [_history_line(earlier, start) for earlier in sorted(timelines) if 0 < earlier < control.timeline]
         return "".join(("# the original file is lost\n", *lines)).encode()
 
     def _mark_archived(self) -> None:
@@ -200,6 +204,10 @@ class DataDirectory:
 
 def _history_name(timeline: int) -> str:
     return f"{timeline:08X}.history"
+
+
+def _history_line(timeline: int, ended_at: int) -> str:
+    return f"{timeline}\t{ended_at >> 32:X}/{ended_at & 0xFFFFFFFF:X}\tdeduced\n"
 
 
 def _other_databases(contents: Sequence[Path]) -> Iterator[tuple[Path, str]]:

@@ -109,13 +109,27 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_restore_gets_the_latest_files_of_a_slow_volume_whose_increment_is_running(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
+    pin_volume(node)
+    turn_on(node)
+    (node.target(KEY).path / "upload").touch()
+    node.update_status(KEY, continuity=Continuity(every_s=3600))
+    with ThreadPoolExecutor(1) as pool:
+        with node.locked(KEY, wait=False):
+            current = pool.submit(maintenance.catch_up, node, "shop")
+            assert not wait([current], timeout=1).done
+        assert current.result() == [KEY]
+    assert len(list_continuous(node.restic()).increments) == 1
+
+
+@pytest.mark.slow
 def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_that_takes(node, monkeypatch):  # noqa: F811
     monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
     pin_volume(node)
     turn_on(node)
     (node.target(KEY).path / "upload").touch()
     node.update_status(KEY, continuity=Continuity(every_s=3600))
-    assert maintenance.catch_up(node, "shop") == []
     with ThreadPoolExecutor(1) as pool:
         with node.locked(KEY, wait=False):  # by another backup
             current = pool.submit(store_last_writes, node, KEY)

@@ -1,10 +1,12 @@
 """Each restore of a real PostgreSQL begins a timeline, so its own archive and its stream go on working."""
 
 import os
+import re
 
 import pytest
 
 from manor.backup import restore, take
+from manor.backup.continuous import wal_files
 from manor.backup.model import BackupFailed
 from manor.volumes.disk.volume import Volume
 from tests.backup.continuous.streamed import FILL, Streamed
@@ -85,7 +87,13 @@ def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, r
 
 
 @pytest.mark.parametrize("servers", [None, *OTHER_VERSIONS])
-def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_base(machine, node, request, servers):  # noqa: F811
+def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_base(
+    machine,  # noqa: F811
+    node,  # noqa: F811
+    request,
+    servers,
+    monkeypatch,
+):
     start = POSTGRES.format(options="--wal-segsize=1").replace(
         "exec gosu", "busybox chmod u+r *; exec gosu"
     )  # new ctimes
@@ -118,6 +126,11 @@ def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_bas
     database.wait_until_covered()
 
     [forked] = [one for one in database.replays(written) if one.generation == 2]
+    with monkeypatch.context() as patch:  # as if the WAL came from a second copy, and the node were a new one
+        patch.setattr(wal_files, "HISTORY_NAME", re.compile("(?!)"))
+        database.restore_from(forked)
+    assert database.rows() == [0, 1, 3]
+
     undeploy(database)
     database.restore_from(forked)
     assert database.rows() == [0, 1, 3]

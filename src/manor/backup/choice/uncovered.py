@@ -44,7 +44,7 @@ def refuse_unsaved_content(
     if following is not None and following.origin == origin:
         lack = f"was next backed up at {format_time(following.time)}"
     elif origin == max(volume_ids):
-        lack = "has no backup since"
+        lack = "has no backup since" + ("" if pin is None else "; if that is still being taken, try again after it")
     else:
         lack = "no backup has that content, though its node may still keep it in `.replaced/`"
     raise UnsavedContent(

@@ -98,7 +98,7 @@ def request_base(node: Node, key: str) -> None:
 def catch_up(node: Node, project: str) -> list[str]:
     """Upload what this node has of a project's latest writes. Return the volumes whose increments are now current.
 
-    An increment that would take long is skipped.
+    That takes less time than the restore or move that follows, which copies the whole volume.
     """
     if not node.has_continuous_backups():
         return []
@@ -108,16 +108,25 @@ def catch_up(node: Node, project: str) -> list[str]:
     for key, status in node.statuses().items():
         continuity = status.continuity
         is_own = key.partition("/")[0] == project and key in pins and pins[key].host == node.name
-        if not is_own or continuity is None or continuity.is_wal:
+        if not is_own or continuity is None or continuity.is_wal or not node.target(key).path.exists():
             continue
-        if continuity.every_s <= 2 * increments.EVERY_S and node.target(key).path.exists():
-            with contextlib.suppress(BlockingIOError):
-                back_up = partial(increments.back_up_changes, node, key, is_streamable=not continuity.obstacle)
-                if (increment := back_up()).has_stored_files:
-                    increment = back_up()  # confirms that one, or is its witness; see `LaterFiles`
-                if increment.protected_until:
-                    current.append(key)
+        with contextlib.suppress(BlockingIOError):
+            back_up = partial(_back_up_when_free, node, key, is_streamable=not continuity.obstacle)
+            if (increment := back_up()).has_stored_files:
+                increment = back_up()  # confirms that one, or is its witness; see `LaterFiles`
+            if increment.protected_until:
+                current.append(key)
     return current
+
+
+def _back_up_when_free(node: Node, key: str, *, is_streamable: bool) -> increments.Increment:
+    """Take an increment, after waiting up to a minute for a running backup. Then raises BlockingIOError."""
+    deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(BlockingIOError):
+            return increments.back_up_changes(node, key, is_streamable=is_streamable)
+        time.sleep(0.1)
+    raise BlockingIOError
 
 
 def remove_leftovers(node: Node) -> None:

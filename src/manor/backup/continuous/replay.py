@@ -63,7 +63,7 @@ def fetch_wal(restic: Restic, replay: Replay, scratch: Path) -> FetchedWal:
     for file in list(parent.directory.iterdir()):
         if not (wal.directory / file.name).exists():  # both have the earlier history files
             file.rename(wal.directory / file.name)
-    return replace(wal, recovery=replace(wal.recovery, timeline=wal.stream.timeline))
+    return replace(wal, recovery=replace(wal.recovery, timeline=wal.stream.timeline, forked_at=replay.redo))
 
 
 def _fetch_stream(restic: Restic, replay: Replay, directory: Path, scratch: Path) -> FetchedWal:
