@@ -4,6 +4,7 @@ import os
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.delivery.layers import LAYER_FILE, LayerFile
@@ -96,7 +97,8 @@ def test_neither_links_nor_pages_nor_hidden_files_are_kept(site, tmp_path):
     (site.images / "v1/app/static/up").symlink_to("..")
     (site.images / "v1/app/host").symlink_to(site.images / "v1/app/static")
     second = site.release("v2", {"b.js": ""})
-    assert sorted(site.run(first, AssetSource("v1", "/app/host:/host"), second)) == ["static/a.js", "static/b.js"]
+    assert sorted(site.run(first, second)) == ["static/a.js", "static/b.js"]
+    assert site.run(AssetSource("v1", "/app/host:/host"), AssetSource("v2", "/app/host:/host")) == {}
     with pytest.raises(ManorError, match="not a valid image name"):
         site.run(AssetSource("../images/v1", first.setting))
     with pytest.raises(FileNotFoundError):
@@ -110,7 +112,7 @@ def test_layers_are_merged(site):
     deleted = frozenset({b"app/static/deleted.js", b"app/static/gone"})
     (site.images / "top" / LAYER_FILE).write_bytes(bytes(LayerFile(("base",), deleted)))
     site.run(top)
-    assert site.run(site.release("v2", {})) == {"kept.js": "base", "changed.js": "top"}
+    assert site.run(site.release("v2", {}, top.setting)) == {"kept.js": "base", "changed.js": "top"}
 
 
 def test_another_node_adds_only_current_assets_that_no_running_release_has(site):
@@ -136,3 +138,10 @@ def test_the_setting_has_a_directory_and_a_path():
     for text in ("/app/static", "static:/static", "/app:static", "/app:", "/:/", "/a/..:/a", "/a:/..", "/a:/b\n"):
         with pytest.raises(ValueError, match="write both from `/`"):
             parse_assets(text)
+
+
+@pytest.mark.parametrize("change", [{"setting": "/app/static/js:/static/js"}, {"protection": 1}])
+def test_nothing_is_kept_from_a_release_with_another_directory_or_protection(site, change):
+    first, second = site.release("v1", {"one.js": "1"}), site.release("v2", {"config.json": "private", "js/A.JS": "2"})
+    assert sorted(site.run(first, second)) == ["static/config.json", "static/js/A.JS", "static/one.js"]
+    assert site.run(replace(second, **change)) == {}

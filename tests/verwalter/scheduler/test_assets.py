@@ -67,5 +67,20 @@ def test_nothing_is_kept_of_a_release_that_removes_the_setting(shop):
     assert sources(shop) == {"web": BOTH[1:]}
 
 
+def test_nothing_is_kept_during_an_update_that_changes_which_paths_are_protected(shop):
+    def deploy_routes(version, *routes):
+        web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | route for route in routes]}
+        daemons = FIRST["daemons"] | {"web": {"image": f"web.{version}", "assets": SETTING}}
+        shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web}})
+        during = sources(shop)
+        assert shop.run(120) == version
+        return len(during.get("web", ()))
+
+    assert deploy_routes("v2", {}) == 2
+    assert deploy_routes("v3", {}, {"path": "/static/admin", "allow": ["192.0.2.1"]}) == 0
+    assert deploy_routes("v4", {}, {"path": "/static/admin", "allow": ["192.0.2.2"]}) == 2
+    assert deploy_routes("v5", {}) == 0
+
+
 def test_the_digest_is_that_of_the_first_release_that_had_one():
-    assert sources_digest(BOTH) == sources_digest(BOTH[::-1]) == 1318154035
+    assert sources_digest(BOTH) == sources_digest(BOTH[::-1]) == 1479288925

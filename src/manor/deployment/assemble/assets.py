@@ -78,7 +78,7 @@ def suggest_assets(release: BuiltRelease, running: ReleaseSpec) -> tuple[BuiltRe
     notices = {}
     for name, _, root, _ in release.built({name: changed[name] for name in changed.keys() & served}):
         if (suggestion := _suggest(root)) is not None:
-            purpose = f"Open pages then find their files for {KEPT_DAYS} days after an update"
+            purpose = f"Pages then find their files during an update, and for {KEPT_DAYS} days after it"
             notices[name] = Finding(Severity.NOTICE, f"{name} has {suggestion}. {purpose}", release.name)
     section = replace(spec.project, asset_hints=sorted([*told, *map(str, notices)]))
     return release.with_spec(replace(spec, project=section)), [notices[name] for name in sorted(notices)]
@@ -92,7 +92,9 @@ def _find_problem(root: Path, directory: str) -> str | None:
     if sizes := _asset_sizes(root, directory):
         return find_excess(sizes)
     suggestion = _suggest(root)
-    remedy = f"it has {suggestion}" if suggestion else "build them in the Dockerfile, or name their real directory"
+    remedy = "build them in the Dockerfile, or name the directory that has them, without a link"
+    if suggestion is not None:
+        remedy = f"it has {suggestion}"
     return f"the image has no scripts, styles, fonts or media in {visible(directory)}; {remedy}"
 
 

@@ -9,6 +9,8 @@ from typing import Final
 
 import msgspec
 
+from manor.model.ingress.routes import Route
+
 KEPT_DAYS: Final = 7
 
 # A node keeps this much for a service. Half of it is the limit of one release, so that two always fit.
@@ -50,6 +52,12 @@ class AssetSource(msgspec.Struct, frozen=True):
 
     image: str
     setting: str
+    protection: int = 0  # the `protection_digest` of its routes
+
+    @property
+    def scope(self) -> str:
+        """What the release makes public, and to whom. Its files are kept only while that stays the same."""
+        return f"{self.protection} {self.setting}"
 
 
 def parse_assets(setting: str) -> tuple[str, str]:
@@ -64,7 +72,7 @@ def parse_assets(setting: str) -> tuple[str, str]:
 def is_asset(path: str, size: int) -> bool:
     """Return whether a relative path is one that the ingress may serve. A hidden file is not."""
     is_visible = path.isprintable() and all(name and name[0] != "." for name in path.split("/"))
-    return is_visible and path.endswith(_SUFFIXES) and size <= _FILE_BYTES_MAX
+    return is_visible and path.lower().endswith(_SUFFIXES) and size <= _FILE_BYTES_MAX
 
 
 def find_excess(sizes: Collection[int]) -> str | None:
@@ -76,6 +84,14 @@ def find_excess(sizes: Collection[int]) -> str | None:
     return f"{len(sizes):,} assets take {sum(sizes) >> 20} MiB, but {limit}; name only the directory of hashed files"
 
 
+def protection_digest(routes: Sequence[Route]) -> int:
+    """Return a checksum of which of a service's paths need a password or an allowed address. It is 0 if none does."""
+    if not any(route.is_protected for route in routes):
+        return 0
+    keys = ((str(route), route.is_protected, bool(route.options and route.options.strip_path)) for route in routes)
+    return zlib.crc32(msgspec.json.encode(sorted(keys)))
+
+
 def sources_digest(sources: Sequence[AssetSource]) -> int:
     """Return a checksum that nodes of different releases compare, so it must not change."""
-    return zlib.crc32(msgspec.json.encode(sorted((source.image, source.setting) for source in sources)))
+    return zlib.crc32(msgspec.json.encode(sorted((source.image, source.scope) for source in sources)))

@@ -91,12 +91,13 @@ def _tcp_targets(role: RoleRound, daemon: str, slot: str) -> dict[str, int]:
     declared = role.role_of(content).daemons.get(daemon)
     if declared is None:
         return {}
-    routes = _routes(daemon, declared, content)
+    routes = routes_in_slot(daemon, declared, content)
     forwarded = (route for route in routes if not (route.options and route.options.redirect))
     return {str(route): route.target for route in forwarded if not route.udp}
 
 
-def _routes(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
+def routes_in_slot(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
+    """Return the routes that one release declares for a daemon."""
     routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
     return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
 
@@ -145,7 +146,7 @@ def _owners(role: RoleRound, slot: str) -> dict[str, str]:
     owners = {}
     content = role.state.slots[slot]
     for name, daemon in role.role_of(content).daemons.items():
-        owners.update({str(route): name for route in _routes(name, daemon, content)})
+        owners.update({str(route): name for route in routes_in_slot(name, daemon, content)})
     return owners
 
 

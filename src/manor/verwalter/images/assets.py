@@ -34,6 +34,7 @@ class _Query(msgspec.Struct, frozen=True):
     """Asks for a file of a service, or without a path for the list."""
 
     service: str
+    scope: str | None
     path: str = ""
 
 
@@ -111,7 +112,8 @@ class AssetKeeper:
             self._services[name] = _Service(AssetStore(self._root / name))
         service = self._services[name]
         last = service.store.sources
-        sources = list(dict.fromkeys([*(last if wanted.is_draining else ()), *wanted.sources]))
+        draining = last if wanted.is_draining and service.store.scope == wanted.sources[0].scope else []
+        sources = list(dict.fromkeys([*draining, *wanted.sources]))
         if not service.is_applied or {*sources} != {*last}:
             service.is_applied = False
             place = self._images.place(wanted.sandbox)
@@ -158,20 +160,26 @@ class AssetKeeper:
         service.is_settled = False
 
     async def _fetch_missing(self, peer: str, name: str, service: _Service) -> None:
+        scope = service.store.scope
+
         async def request(path: str = "") -> bytes:
-            return await self._client.request(peer, "POST", "assets", msgspec.json.encode(_Query(name, path)))
+            query = _Query(name, scope, path)
+            return await self._client.request(peer, "POST", "assets", msgspec.json.encode(query))
 
         offered = msgspec.json.decode(await request(), type=dict[str, StoredAsset])
         for path in await in_delivery_thread(service.store.find_missing, offered):
             content = await request(path)
             async with service.lock:
-                if service.is_applied and service.store.find_missing({path: offered[path]}):
+                is_current = service.is_applied and service.store.scope == scope
+                if is_current and service.store.find_missing({path: offered[path]}):
                     await in_delivery_thread(service.store.add, path, content, offered[path].used_at)
 
     async def _respond(self, request: Request) -> Response:
         try:
             query = msgspec.json.decode(request.body, type=_Query)
             store = self._services[query.service].store
+            if store.scope != query.scope:
+                raise KeyError(query.scope)
             if query.path:
                 return Response(body=await in_delivery_thread(store.read, query.path))
         except (msgspec.MsgspecError, KeyError, OSError) as error:

@@ -43,11 +43,18 @@ class AssetStore:
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self.sources = msgspec.json.decode(self._record.read_bytes(), type=list[AssetSource])
 
+    @property
+    def scope(self) -> str | None:
+        return self.sources[0].scope if self.sources else None
+
     def apply(self, sources: Sequence[AssetSource], image_dir: Path) -> None:
         """Serve what only some of these running releases have, and what only the last ones had.
 
-        Raises ManorError for a release beyond the limit.
+        They all have one scope. Raises ManorError for a release beyond the limit.
         """
+        if self.scope != sources[0].scope:
+            remove_tree(self._directory)
+            self.sources = []
         retired = [source for source in self.sources if source not in sources]
         listings = {source: _list_assets(image_dir, source) for source in (*retired, *sources)}
         common = set.intersection(*(set(listings[source]) for source in sources))

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from manor.model.ingress.assets import AssetSource, parse_assets, sources_digest
+from manor.model.ingress.assets import AssetSource, parse_assets, protection_digest, sources_digest
+from manor.model.rules.handover import routes_in_slot
 from manor.model.rules.role import RoleRound
 
 
 def asset_sources(role: RoleRound) -> dict[str, list[AssetSource]]:
-    """Return the sources of each daemon that has the setting in a running release."""
+    """Return the sources of each daemon that has the setting in a running release.
+
+    It has none during an update that changes their scope: only one release's routes can be in force.
+    """
     daemons = sorted({daemon for slot in role.state.slots.values() for daemon in slot.daemons})
     sources = {daemon: list(dict.fromkeys(_sources_of(role, daemon))) for daemon in daemons}
-    return {daemon: found for daemon, found in sources.items() if found}
+    return {daemon: found for daemon, found in sources.items() if len({source.scope for source in found}) == 1}
 
 
 def find_nodes_without_assets(role: RoleRound) -> set[str]:
@@ -35,8 +39,10 @@ def _sources_of(role: RoleRound, daemon: str) -> Iterator[AssetSource]:
     for slot in sorted(role.state.slots):
         setup = role.state.slots[slot].daemons.get(daemon)
         setting = _setting_in(role, slot, daemon) or added
-        if setup is not None and setting is not None:
-            yield AssetSource(setup.image, setting)
+        declared = None if setting is None else role.role_of(role.state.slots[slot]).daemons.get(daemon)
+        if setup is not None and setting is not None and declared is not None:
+            routes = routes_in_slot(daemon, declared, role.state.slots[slot])
+            yield AssetSource(setup.image, setting, protection_digest(routes))
 
 
 def _setting_in(role: RoleRound, slot: str, daemon: str) -> str | None:
