@@ -9,8 +9,7 @@ import sys
 import tarfile
 from pathlib import Path
 
-from manor.kernel.files import locked_directory, remove_tree
-from tests.lithos.stand_ins.images import CACHE, unpacked_packages
+from tests.lithos.stand_ins.images import cached_directory, unpacked_packages
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 
 REQUIREMENTS = Path(__file__).parents[2] / "examples/django/requirements.txt"
@@ -81,14 +80,12 @@ def write_postgres(place, *more_layers):
 
 def write_python(place, *more_layers, requirements=REQUIREMENTS):
     """This machine's Python, with the requirements already installed: by default Django, gunicorn and psycopg."""
-    packages = CACHE / f"{PYTHON.name}-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]}"
-    CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with locked_directory(CACHE):
-        if not packages.exists():
-            remove_tree(partial := CACHE / "partial")
-            install = [sys.executable, "-m", "pip", "--python", PYTHON, "install", "--quiet", "--no-deps"]
-            subprocess.run([*install, "--target", partial / "packages", "-r", requirements], check=True)
-            partial.rename(packages)
+
+    def install(directory):
+        pip = [sys.executable, "-m", "pip", "--python", PYTHON, "install", "--quiet", "--no-deps"]
+        subprocess.run([*pip, "--target", directory / "packages", "-r", requirements], check=True)
+
+    packages = cached_directory(f"{PYTHON.name}-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:12]}", install)
     layers = [*python_layers(), files_layer(packages, "packages", into="opt/"), *more_layers]
     write_layout(place, layers, Env=[f"{PATH}:/opt/packages/bin", "PYTHONPATH=/opt/packages"])
 

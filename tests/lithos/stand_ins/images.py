@@ -31,19 +31,28 @@ FILES = {
 }
 
 
-def unpacked_packages():
-    tree = CACHE / hashlib.sha256(repr((RELEASE, PACKAGES)).encode()).hexdigest()[:12]
+def cached_directory(name, build):
+    """Return a directory of the cache. If it is missing, `build(path)` creates it, while others who need it wait."""
+    directory, workspace = CACHE / name, CACHE / f"{name}.building"
     CACHE.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with locked_directory(CACHE):
-        if not tree.exists():
-            remove_tree(partial := CACHE / "partial")
-            options = [f"--aptopt={line}" for line in host_apt_options()]
-            words = ["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", f"--include={','.join(PACKAGES)}"]
-            subprocess.run([*words, *options, RELEASE, partial], stdin=subprocess.DEVNULL, check=True)
-            for unused in ("dev", "usr/share/doc", "usr/share/man", "usr/share/locale"):
-                remove_tree(partial / unused)
-            partial.rename(tree)
-    return tree
+    workspace.mkdir(exist_ok=True)
+    with locked_directory(workspace):
+        if not directory.exists():
+            remove_tree(partial := workspace / "partial")
+            build(partial)
+            partial.rename(directory)
+    return directory
+
+
+def unpacked_packages():
+    def unpack(tree):
+        options = [f"--aptopt={line}" for line in host_apt_options()]
+        words = ["mmdebstrap", "--quiet", "--mode=root", "--variant=extract", f"--include={','.join(PACKAGES)}"]
+        subprocess.run([*words, *options, RELEASE, tree], stdin=subprocess.DEVNULL, check=True)
+        for unused in ("dev", "usr/share/doc", "usr/share/man", "usr/share/locale"):
+            remove_tree(tree / unused)
+
+    return cached_directory(hashlib.sha256(repr((RELEASE, PACKAGES)).encode()).hexdigest()[:12], unpack)
 
 
 def make_image(image, configs):
