@@ -4,7 +4,8 @@ Docker builds on its node. manor builds on this machine and delivers the image. 
 manor builds with the installed buildah, unless a row names another builder. Its Docker engine shares no cache with
 the peer.
 
-`against_docker:PROJECT` runs one of PARTS. `orders` is examples/orders on stand-in images; the others are generated.
+`against_docker:PROJECT` runs one of PARTS. `orders` and `storefront` are examples on stand-in images; the others are
+generated. The releases of `storefront` are built beforehand, and Chromium visits them on one side after the other.
 `headline` has the rows of `small` and `orders` that the README quotes, from fewer changes and with no second engine.
 """
 
@@ -30,14 +31,15 @@ from benchmarks.measure import Row, Size, in_turn, seconds
 from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images
 from manor.demo.cluster import Cluster
 from manor.demo.wait import wait_until
-from tests.compose.applications import orders
+from tests.compose.applications import orders, storefront
 from tests.compose.applications.images import ORDERS_IMAGES, stand_ins, write_image
+from tests.compose.applications.visitors import Report, visit_through_releases
 from tests.compose.deployment import Deployer
 from tests.demo import docker
 from tests.demo.machines import machines
 
 PEER = "Docker Compose"
-PROJECTS = ("small", "large", "staged", "orders")
+PROJECTS = ("small", "large", "staged", "storefront", "orders")
 PARTS = (*PROJECTS, "headline")
 ORDERS_REQUESTS_PER_S = 20
 TRAFFIC_MARGIN_S = 3.0  # before and after each change
@@ -78,8 +80,8 @@ class Docker:
         self.cluster = cluster
 
     def load(self, project: Path) -> None:
-        for name in ("base", "runtime"):
-            self.load_image(project / "images" / name, name)
+        for layout in sorted((project / "images").iterdir()):
+            self.load_image(layout, layout.name)
 
     def load_image(self, layout: Path, reference: str) -> None:
         archive = layout.with_suffix(".tar")
@@ -148,6 +150,9 @@ class Manor:
         build, transfer, rollout = (seen.get(name, [0.0]) for name in ("build", self.cluster.names[0], project.name))
         return {"start-up": build[0], "build and import": build[-1], "transfer": transfer[-1], "scheduling": rollout[0]}
 
+    def roll_back(self, project: Path) -> None:
+        self._user.manor(project, "rollback")
+
     def remove(self, project: Path) -> None:
         self._user.manor(project, "down", "--yes")
 
@@ -180,6 +185,8 @@ def run(size: Size, parts: Collection[str] = ()) -> Iterable[Row]:
         if "staged" in parts:
             with _deployed(sides, home, STAGED) as project:
                 yield from _staged_rows(project, engine(), runs)
+        if "storefront" in parts:
+            yield from _storefront_rows(sides, home / "storefront", updates=storefront.UPDATES if is_full else 1)
         if "orders" in parts:
             with stand_ins(home):
                 yield from _orders_rows(sides, home / "orders", changes=10 if is_full else 2)
@@ -266,6 +273,36 @@ def _count_faults(side: Manor | Docker, requests: list[orders.Request]) -> dict[
         "handled twice": len(orders.handled_twice(site)),
         "confirmed, but the row or upload is missing": len(orders.lost(site, requests)),
     }
+
+
+def _storefront_rows(sides: tuple[Manor, Docker], project: Path, updates: int) -> Iterator[Row]:
+    manor, peer = sides
+
+    def deploy_ours(version: int) -> None:
+        storefront.write_images(project, version)
+        manor.deploy(project)
+
+    def deploy_peers(version: int) -> None:
+        storefront.write_images(project, version)
+        peer.load(project)
+        peer.deploy(project)
+
+    storefront.write_project(project, manor.images)
+    ours = visit_through_releases(manor.cluster, deploy_ours, lambda _: manor.roll_back(project), updates)
+    manor.remove(project)
+    storefront.write_project(peer.directory(project), peer.images)
+    peers = visit_through_releases(peer.cluster, deploy_peers, deploy_peers, updates)
+    peer.remove(project)
+
+    def row(what: str, unit: str, count: Callable[[Report], tuple[list[str], int]]) -> Row:
+        (our_faults, our_total), (peer_faults, peer_total) = count(ours), count(peers)
+        note = f"of {our_total}; {PEER}: {len(peer_faults)} of {peer_total}"
+        return Row(what, len(our_faults), unit, at_most=0, note=note)
+
+    title = f"storefront, {updates} releases and a rollback: failed"
+    yield row(title, "requests", lambda report: (report.failed_requests, report.requests))
+    yield row("  showed an error page", "tabs", lambda report: (report.error_pages, report.tabs))
+    yield row("  cut", "answers", lambda report: (report.cut_answers, report.answers))
 
 
 def _staged_rows(project: Project, engine: Docker, runs: int) -> Iterator[Row]:
