@@ -212,6 +212,25 @@ def test_a_download_that_begins_during_the_drain_of_a_paused_service_finishes(la
     wait_until(site.has_had_stop_signal, site.node.machine.describe)
 
 
+def test_an_answer_that_begins_just_before_a_pause_has_its_time(lan):
+    site = Site(lan, "server")
+    with site.ingress.network.socket() as earlier:
+        earlier.connect(("127.0.0.1", 80))
+        earlier.sendall(b"GET /download HTTP/1.0\r\nHost: shop.test\r\n\r\n")
+        wait_until(lambda: site.server.begun)
+        site.retire(overlap=False)
+        wait_until(lambda: site.node.machine.states()["shop/web_1.0"] == "stopping")
+        until = time.monotonic() + 2
+        wait_until(lambda: site.has_had_stop_signal() or time.monotonic() > until)
+        (answer,) = site.visit(["/trickle"], "POST")
+    records = RecordStore(site.node.machine.run_dir / "containers")
+    wait_until(lambda: site.has_had_stop_signal() or any(record.closed_at for record in records.read_all()[0]))
+    assert not wait([answer], timeout=5).done
+    assert not site.has_had_stop_signal()
+    site.server.finish.set()
+    assert answer.result(PATIENCE_S).endswith(b"the end")
+
+
 def test_after_its_time_a_download_goes_on_and_a_trickle_is_a_stream(lan, monkeypatch):
     monkeypatch.setattr(policies, "REQUESTS_WITHIN_S", 2.0)
     site = Site(lan, "server")

@@ -8,6 +8,7 @@ for which a server would wait until it is killed: one that `streams.py` knows, o
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -152,13 +153,18 @@ class LastRequests:
                 self._trickling.add(connection.id)
         return set(map(_key, connections)), set(map(_key, requests))
 
-    def finish(self, closed_at: float) -> bool:
-        """Return whether it is time for the stop signal, once the container is closed for a pause."""
+    def finish(self, closed_at: float, silence_s: float = math.inf) -> bool:
+        """Return whether it is time for the stop signal, once the container is closed for a pause.
+
+        New clients wait meanwhile. So after `silence_s`, only responses that are still being sent are awaited.
+        """
+        closed_s = process.boottime() - closed_at
         try:
             connections = self._without_streams()
         except OSError:
-            return not open_connections(self._record, self._drain)
-        closed_s = process.boottime() - closed_at
+            return closed_s >= silence_s or not open_connections(self._record, self._drain)
+        if closed_s >= silence_s:
+            connections = [connection for connection in connections if connection.sent_age_s < QUIET_S]
         return not any(
             is_awaited(
                 connection,

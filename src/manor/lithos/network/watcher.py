@@ -28,6 +28,7 @@ from manor.lithos.network.port_tracker import PortTracker
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import Routes
 from manor.lithos.network.streams import StreamTracker
+from manor.lithos.policies import requests_within_s
 from manor.model.network.service_map import Service, ServiceMap, parse_service_port
 from manor.model.network.status import NetworkStatus
 
@@ -108,9 +109,11 @@ class NetworkWatcher:
         ending = asyncio.create_task(_end_streams(current_record, last_requests, self._overlaps))
         self._ending_streams.add(ending)
         ending.add_done_callback(self._ending_streams.discard)
+        silence_s = max(self._config.drain_delay, record.kill_timeout)
         while (record := current_record()) and record.drain and record.term_sent_at is None:
             if record.closed_at is not None:
-                if record.id in self._routes.closed and await asyncio.to_thread(last_requests.finish, record.closed_at):
+                is_closed = record.id in self._routes.closed
+                if is_closed and await asyncio.to_thread(last_requests.finish, record.closed_at, silence_s):
                     return True
                 await asyncio.sleep(LAST_REQUESTS_POLL_S)
                 continue
@@ -128,8 +131,9 @@ class NetworkWatcher:
                     await asyncio.sleep(_LATE_ASSETS_S if _is_last_of_release(record, service) else 0)
                     return True
             elif self._is_time_to_close(record, record.drain, service, has_drained=has_drained):
-                grace_s = max(self._config.drain_delay, record.kill_timeout)
-                close(Closed(record.id, finish_within_s=min(grace_s, service.pause.max_wait_s / 2)))
+                silence_s = min(silence_s, service.pause.max_wait_s / 2)
+                finish_within_s = min(requests_within_s(record, record.drain), service.pause.max_wait_s)
+                close(Closed(record.id, finish_within_s))
                 await asyncio.sleep(LAST_REQUESTS_POLL_S)
                 continue
             await asyncio.sleep(DRAIN_POLL_S)
