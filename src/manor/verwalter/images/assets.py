@@ -88,8 +88,10 @@ class AssetKeeper:
             self._changed.clear()
             before = dict(self.digests), dict(self.faults)
             wanted = dict(_find_wanted(self._schedule))
-            for name in self._services.keys() - wanted.keys():
-                await self._remove(name)
+            for name, service in list(self._services.items()):
+                # Its files must go with their routes, even if the next image has yet to arrive.
+                if name not in wanted or service.store.scope not in (None, wanted[name].sources[0].scope):
+                    await self._remove(name)
             for name in wanted:
                 await self._apply(name, wanted[name])
             if (self.digests, self.faults) != before:
@@ -140,12 +142,9 @@ class AssetKeeper:
 
     async def _settle(self, service: _Service) -> None:
         async with service.lock:
-            service.is_settled = True
-            try:
+            with contextlib.suppress(OSError):  # such as a full disk; the next schedule brings another attempt
                 await in_delivery_thread(service.store.settle)
-            except OSError:  # the next `apply` reports it
-                service.is_applied = False
-                self._changed.set()
+                service.is_settled = True
 
     async def _catch_up(self, name: str, service: _Service) -> None:
         """Fetch the files that only others have. If none of them responds, that is tried again."""
