@@ -68,10 +68,10 @@ def test_nothing_is_kept_of_a_release_that_removes_the_setting(shop):
 
 
 def test_nothing_is_kept_during_an_update_that_changes_which_paths_are_protected(shop):
-    def deploy_routes(version, *routes):
+    def deploy_routes(version, *routes, **others):
         web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | route for route in routes]}
         daemons = FIRST["daemons"] | {"web": {"image": f"web.{version}", "assets": SETTING}}
-        shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web}})
+        shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web, **others}})
         during = sources(shop)
         assert shop.run(120) == version
         return len(during.get("web", ()))
@@ -80,6 +80,9 @@ def test_nothing_is_kept_during_an_update_that_changes_which_paths_are_protected
     assert deploy_routes("v3", {}, {"path": "/static/admin", "allow": ["192.0.2.1"]}) == 0
     assert deploy_routes("v4", {}, {"path": "/static/admin", "allow": ["192.0.2.2"]}) == 2
     assert deploy_routes("v5", {}) == 0
+    admin = {"routes": [{"domain": "shop.test", "path": "/static/admin", "allow": ["192.0.2.1"]}]}
+    assert deploy_routes("v6", {}, admin=admin) == 0
+    assert deploy_routes("v7", {}, admin={}) == 0
 
 
 def test_the_digest_is_that_of_the_first_release_that_had_one():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -52,7 +52,7 @@ class AssetSource(msgspec.Struct, frozen=True):
 
     image: str
     setting: str
-    protection: int = 0  # the `protection_digest` of its routes
+    protection: int = 0  # the `protection_digest` of the release's routes
 
     @property
     def scope(self) -> str:
@@ -84,11 +84,15 @@ def find_excess(sizes: Collection[int]) -> str | None:
     return f"{len(sizes):,} assets take {sum(sizes) >> 20} MiB, but {limit}; name only the directory of hashed files"
 
 
-def protection_digest(routes: Sequence[Route]) -> int:
-    """Return a checksum of which of a service's paths need a password or an allowed address. It is 0 if none does."""
-    if not any(route.is_protected for route in routes):
+def protection_digest(routes: Mapping[str, Sequence[Route]]) -> int:
+    """Return a checksum of which HTTP routes, by daemon, need a password or an allowed address. 0 if none does."""
+    served = [(daemon, route) for daemon, own in routes.items() for route in own if route.is_http]
+    if not any(route.is_protected for _, route in served):
         return 0
-    keys = ((str(route), route.is_protected, bool(route.options and route.options.strip_path)) for route in routes)
+    keys = (
+        (daemon, str(route), route.is_protected, bool(route.options and route.options.strip_path))
+        for daemon, route in served
+    )
     return zlib.crc32(msgspec.json.encode(sorted(keys)))
 
 

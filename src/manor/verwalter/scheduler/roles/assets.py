@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from manor.model.ingress.assets import AssetSource, parse_assets, protection_digest, sources_digest
+from manor.model.role_state import Slot
 from manor.model.rules.handover import routes_in_slot
 from manor.model.rules.role import RoleRound
 
@@ -39,10 +40,14 @@ def _sources_of(role: RoleRound, daemon: str) -> Iterator[AssetSource]:
     for slot in sorted(role.state.slots):
         setup = role.state.slots[slot].daemons.get(daemon)
         setting = _setting_in(role, slot, daemon) or added
-        declared = None if setting is None else role.role_of(role.state.slots[slot]).daemons.get(daemon)
-        if setup is not None and setting is not None and declared is not None:
-            routes = routes_in_slot(daemon, declared, role.state.slots[slot])
-            yield AssetSource(setup.image, setting, protection_digest(routes))
+        if setup is not None and setting is not None:
+            yield AssetSource(setup.image, setting, _protection_in(role, role.state.slots[slot]))
+
+
+def _protection_in(role: RoleRound, slot: Slot) -> int:
+    """Return the digest of all of a release's routes: another daemon's may be what hides a path of this one."""
+    daemons = role.role_of(slot).daemons
+    return protection_digest({name: routes_in_slot(name, daemon, slot) for name, daemon in daemons.items()})
 
 
 def _setting_in(role: RoleRound, slot: str, daemon: str) -> str | None:
