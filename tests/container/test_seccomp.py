@@ -169,6 +169,16 @@ def test_nobody_types_into_a_shared_terminal(containers: Containers, tmp_path: P
     assert list(json.loads(output).values()) == ["EPERM", "EPERM", "EPERM", "ENOTTY"]
 
 
+@pytest.mark.parametrize("kept", [0, 64], ids=["empty", "in part"])
+def test_a_cached_filter_that_a_crash_has_damaged_is_compiled_again(containers, tmp_path, kept):
+    cached = Path(filter_file(seccomp.NO_TYPING, tmp_path))
+    inode = cached.stat().st_ino
+    assert Path(filter_file(seccomp.NO_TYPING, tmp_path)).stat().st_ino == inode
+    cached.write_bytes(cached.read_bytes()[:kept])
+    assert containers.run("echo", "started", filters=[filter_file(seccomp.NO_TYPING, tmp_path)]) == (0, "started\n")
+    assert cached.read_bytes() == seccomp.compiled(seccomp.NO_TYPING)
+
+
 @pytest.mark.parametrize(
     ("text", "expected"),
     [

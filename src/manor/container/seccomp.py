@@ -129,16 +129,23 @@ NO_TYPING: Final = Profile(
 def filter_file(profile: Profile | dict[str, Any], directory: Path) -> str:
     """Return the path of the compiled filter in a private cache directory, compiling it if needed.
 
-    Raises BadProfile.
+    The name has digests of the profile and of the filter, so a damaged file is compiled again. Raises BadProfile.
     """
     text = msgspec.json.encode(profile)
-    path = directory / f"{hashlib.blake2b(text + platform.release().encode(), digest_size=12).hexdigest()}.bpf"
-    if not path.exists():
-        with _compiling:  # concurrent starts would each compile it
-            if not path.exists():
-                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_whole(path, compiled(msgspec.json.decode(text, type=Profile)), mode=0o600)
+    key = _digest(text + platform.release().encode())
+    with _compiling:  # concurrent starts would each compile it
+        for path in directory.glob(f"{key}-*.bpf"):
+            if path.stem == f"{key}-{_digest(path.read_bytes())}":
+                return str(path)
+        code = compiled(msgspec.json.decode(text, type=Profile))
+        path = directory / f"{key}-{_digest(code)}.bpf"
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(path, code, mode=0o600, durable=True)  # vagga's cached plans use the path without this check
     return str(path)
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.blake2b(content, digest_size=12).hexdigest()
 
 
 def read_profile(path: Path) -> Profile:

@@ -32,7 +32,7 @@ def worktree_mounts(project: Path, store: Store) -> list[Mount]:
         return []
     pointer = store.base / f".gitdir.{private.name}"
     if not pointer.exists():
-        write_whole(pointer, os.fsencode(f"gitdir: {REPOSITORY}/worktrees/{private.name}\n"))
+        write_whole(pointer, os.fsencode(f"gitdir: {REPOSITORY}/worktrees/{private.name}\n"), durable=True)
     return [
         ("read-only", (str(repository), ""), REPOSITORY, 0, 0),
         ("read-only", store.source(pointer), "/work/.git", 0, 0),
