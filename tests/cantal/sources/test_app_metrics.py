@@ -5,19 +5,21 @@ from __future__ import annotations
 import json
 import os
 import random
+import shutil
 import signal
 import struct
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
 from prometheus_client.multiprocess import MultiProcessCollector
 
-from manor.cantal.sources.app_metrics import Limits
+from manor.cantal.sources.app_metrics import DEFECTS_MAX, Limits
 from tests.cantal.sources.manual_scanner import Scanned, open_descriptors
 
 pytestmark = pytest.mark.system
@@ -168,6 +170,26 @@ def test_links_pipes_and_foreign_files_are_named_and_not_read(tmp_path: Path, wo
     scanned.until(lambda: ("requests_total", (("code", "200"),)) in measured(scanned))
     assert scanned.ask("stolen_total") == {}
     assert defects(scanned).keys() == {f"counter_{n}.db" for n in (1, 2, 3)}
+
+
+def test_a_program_with_thousands_of_defects_does_not_displace_those_of_another(tmp_path: Path) -> None:
+    programs = []
+    for name in ("quiet", "noisy"):
+        (tmp_path / name).mkdir()
+        (tmp_path / f"{name}-server").symlink_to(shutil.which("cat"))
+        environment = {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path / name)}
+        programs.append(subprocess.Popen([tmp_path / f"{name}-server"], env=environment, stdin=subprocess.PIPE))
+    with programs[0], programs[1]:
+        (tmp_path / "quiet/counter_quiet.db").touch()
+        scanned = watching(tmp_path, *(SimpleNamespace(process=program) for program in programs))
+        scanned.until(lambda: defects(scanned))
+        for number in range(2000):
+            (tmp_path / f"noisy/counter_{number}.db").touch()
+        scanned.until(lambda: len(defects(scanned)) == DEFECTS_MAX)
+        first = defects(scanned).keys()
+        scanned.until(lambda: len(defects(scanned).keys() & first) <= 1)
+        assert "counter_quiet.db" in defects(scanned)
+        assert len(defects(scanned)) == DEFECTS_MAX
 
 
 def defects(scanned: Scanned) -> dict[str, str]:

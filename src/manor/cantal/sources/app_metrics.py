@@ -18,7 +18,7 @@ import queue
 import stat
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -284,6 +284,7 @@ class Directory:
         lithos = container is not None and bool(container.lithos)
         job = f"{members['sandbox']}/{members['process']}" if lithos else members.get("container") or process.name
         self._labels = {"job": job, **members}
+        self._program = (found.identity.uid, job)
         self._is_trusted = found.identity.uid in trusted and not lithos
         self._owners = (("user", found.identity.uid), ("directory", found.place))
         self._most = (limits.per_user, limits.per_directory)
@@ -411,6 +412,7 @@ class Defect:
     reason: str
     since: int
     logged_at: float = field(default=0.0, repr=False)
+    _program: tuple[int, str] = field(default=(0, ""), repr=False)  # its user and `job`
 
 
 class AppMetrics:
@@ -507,13 +509,21 @@ class AppMetrics:
         path = f"{directory.found.path.rstrip('/')}/{name}"
         defect = self.defects.get((path, reason))
         if defect is None:
-            if len(self.defects) >= DEFECTS_MAX:
-                self.defects.pop(next(iter(self.defects)))
             pid = next(iter(directory.writers)).pid if directory.writers else 0
-            defect = self.defects[path, reason] = Defect(pid, path, reason, int(time.time() * 1000))
+            defect = Defect(pid, path, reason, int(time.time() * 1000), _program=directory._program)
+            self.defects[path, reason] = defect
+            if len(self.defects) > DEFECTS_MAX:
+                self._evict_defect()
         if time.monotonic() - defect.logged_at > DEFECT_LOGGED_EVERY_S or not defect.logged_at:
             defect.logged_at = time.monotonic()
             _log.warning("programs.defect pid=%d path=%r reason=%r", defect.pid, path, reason)
+
+    def _evict_defect(self) -> None:
+        """Drop the oldest defect of the program that has the most, among those of the user that has the most."""
+        programs = Counter(defect._program for defect in self.defects.values())
+        users = Counter(uid for uid, _ in programs.elements())
+        largest = max(programs, key=lambda program: (users[program[0]], programs[program]))
+        del self.defects[next(key for key, defect in self.defects.items() if defect._program == largest)]
 
 
 def _user(name: str) -> list[int]:
