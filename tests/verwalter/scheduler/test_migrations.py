@@ -7,6 +7,7 @@ import pytest
 from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import describe_pending, has_run_since, migration_warnings, release_of_data
 from manor.volume_operations.sources import replaced_at
+from manor.volumes.coordinator import LEASE_MS
 from manor.volumes.operation import Milestone
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy, disks, migrations, pin, play, volume_action
@@ -220,6 +221,16 @@ def test_a_pin_remembers_when_its_earlier_contents_began(play, disks, replace):
     loaded = pin(play)["ts"]
     settle(play)
     replace(play, disks)
-    origins = Schedule(play.schedule).pins[KEY].earlier_origins
-    assert origins[:2] == (created, loaded)
-    assert len(origins) == (3 if replace is load_without_operations else 2)  # its action is sent twice
+    assert Schedule(play.schedule).pins[KEY].earlier_origins == (created, loaded)
+
+
+def test_a_load_counts_even_if_its_lock_has_just_expired(play):
+    settle(play)
+    created = pin(play)["created_ts"]
+    load(play)
+    loaded = pin(play)["ts"]
+    volume_action(play, "lock_volume")
+    after(play, LEASE_MS / 1000)
+    assert Schedule(play.schedule).pins[KEY].lock is None
+    volume_action(play, "unlock_volume", filled="yes")
+    assert Schedule(play.schedule).pins[KEY].earlier_origins == (created, loaded)

@@ -71,7 +71,9 @@ class PinActions:
     def unlock(self, key: str, host: str, *, is_filled: bool) -> str:
         pin = self.pins[key]
         host = host or pin.host
-        if is_filled or host != pin.host:
+        # A lock that began after the last fill cannot have expired yet, so this action is the one that made that fill.
+        is_repeated = pin.lock is None and pin.fill is not None and 0 <= self.now - pin.fill.generation < LEASE_MS
+        if (is_filled and not is_repeated) or host != pin.host:
             pin = begin_generation(pin, Event.FILLED if is_filled else Event.MOVED, host, self.now)
         self.pins[key] = replace(pin, lock=None)
         return f"volume {key} is unlocked on {host}"
