@@ -311,8 +311,8 @@ def test_a_completed_global_service_does_not_run_again_after_a_drain(user, tmp_p
 def test_a_session_stays_on_its_instance_and_host_mode_keeps_the_address(user, tmp_path):
     manor = partial(user.manor, checkout(tmp_path))
     (tmp_path / "compose.yaml").write_text(CHAT)
-    # The nodes cannot resolve this domain, which the command reports if they have tried by then.
-    assert all("chat.test has no certificate yet" in warning for warning in user.warnings(tmp_path, "deploy"))
+    (warning,) = user.warnings(tmp_path, "deploy")
+    assert "chat.test has no certificate yet, so only http://chat.test works: it does not resolve in DNS" in warning
     nodes = user.cluster.names
 
     def instances_of(browser):

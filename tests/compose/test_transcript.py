@@ -71,7 +71,6 @@ PROGRESS = re.compile(
     r"|(db|web): (starting|not ready yet|failing|restarted) on "
     r"|migrate: running"
     r"|build: (running|ready)"
-    r"|.*has no certificate yet, "  # if the first order came before the ingress
     r"|shop/data: \w+ing .* \(node1\)$"
 )
 SERVICE_ROW = re.compile(r"(db|migrate|web): ")

@@ -16,6 +16,7 @@ from manor.deployment.plan import requests
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
+from manor.http.agent_clock import cluster_time
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status
@@ -39,16 +40,20 @@ def node(*faults, closed=(), checked=("80/tcp", "443/tcp", "8000/tcp"), **ingres
 
 
 def printed(*polls, routes=ROUTES, certificate=None, instances=1):
-    """Each of `polls` is one response about the nodes. All must be requested; the last is repeated."""
+    """Each of `polls` is one response about the nodes. All must be requested; the last is repeated.
+
+    `certificate` may be a function, which returns its present state.
+    """
     left = list(polls)
     nodes = {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web", "instances": instances}}}}}}
     fixed = {
         "/v1/schedule": {"data": {"network": {"ingress": msgspec.to_builtins(routes)}, "nodes": nodes}},
-        "/v1/certificates": [] if certificate is None else [{"domain": "shop.test", **certificate}],
         "/v1/status": msgspec.to_builtins(LED),
     }
 
     def get(path, kind=object):
+        state = certificate() if callable(certificate) else certificate
+        fixed["/v1/certificates"] = [] if state is None else [{"domain": "shop.test", **state}]
         return msgspec.convert(fixed[path] if path in fixed else left.pop(0) if left else polls[-1], kind)
 
     lines = list(served_routes.describe_served(Connection(SimpleNamespace(get=get)), routes))
@@ -81,6 +86,29 @@ def test_a_url_whose_certificate_cannot_be_ordered_comes_with_a_warning():
     warning, *rest = printed({"a": node()}, certificate=failed)
     assert "shop.test has no certificate yet, so only http://shop.test works: shop.test does not resolve" in warning
     assert rest == printed({"a": node()}, certificate=failed | {"not_after": 9}) == [PORT, URL]
+
+
+@pytest.mark.parametrize(
+    ("age_s", "states", "cause", "seconds"),
+    [
+        (0, {0: {}, 12: {"not_after": 9}}, None, 12),
+        (0, {0: {}, 2: {"error": "no DNS"}}, "no DNS", 5),
+        (0, {0: {"error": "port 80 is closed"}, 3: {}, 12: {"not_after": 9}}, None, 12),
+        (0, {0: {}}, "its order has not finished", 30),
+        (3600, {0: {"error": "no DNS"}}, "no DNS", 0),
+    ],
+    ids=["issued", "refused", "probed before the ingress", "slow", "failing for long"],
+)
+def test_it_waits_for_the_result_of_a_first_order(virtual_clock, age_s, states, cause, seconds):
+    order = {"source": "acme", "due_since": int(1000 * (cluster_time() - age_s))}
+
+    def certificate():
+        return order | states[max(since for since in states if since <= virtual_clock.time)]
+
+    *warnings, port, url = printed({"a": node()}, certificate=certificate)
+    assert (port, url) == (PORT, URL)
+    assert [warning.partition(" works: ")[2].partition(";")[0] for warning in warnings] == ([cause] if cause else [])
+    assert virtual_clock.time == pytest.approx(seconds, abs=1)
 
 
 def test_it_does_not_advise_opening_a_port_that_a_rule_denies():

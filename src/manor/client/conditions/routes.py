@@ -19,6 +19,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
 from manor.features import Feature, has_feature
+from manor.http.agent_clock import cluster_time
 from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
@@ -28,6 +29,9 @@ from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.schedule_parts import Schedule
 
 _SCHEME_KNOWN_WITHIN_S: Final = 65.0  # a little longer than the ingress waits for a first response
+_ISSUED_WITHIN_S: Final = 30.0
+_PROBED_AGAIN_S: Final = 5.0  # a little longer than the leader pauses between its probes of a domain
+_NEW_ORDER_S: Final = 120.0
 
 
 class RouteReport(msgspec.Struct):
@@ -98,8 +102,13 @@ class RoutesServed:
             if self._survey.testing:
                 return Waiting("the service to respond to a first request", self._survey.testing)
         has_domains = any(route.domain for route in self._routes)
-        certificates = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
-        return Done(_report(self._routes, self._survey, closed.value, {each.domain: each for each in certificates}))
+        listed = snapshot.get("/v1/certificates", list[CertificateInfo]) if has_domains else []
+        certificates = {each.domain: each for each in listed}
+        report = _report(self._routes, self._survey, closed.value, certificates)
+        for route in report.served:
+            if _awaits_first_order(certificates.get(route.domain or ""), snapshot.now - self._opened_at):
+                return Waiting(f"the certificate of {route.domain}")
+        return Done(report)
 
     def _testable(self, snapshot: ClusterSnapshot, closed: Sequence[ClosedTarget]) -> list[Route]:
         """Return the routes of the running services that listen on all their ports."""
@@ -212,8 +221,8 @@ def _report(
             if route.domain is not None and not route.is_wildcard:
                 report.urls.append(f"{'http' if _is_plain(certificate) else 'https'}://{route.domain}")
     for domain in dict.fromkeys(route.domain for route in report.served if route.domain):
-        if (certificate := certificates.get(domain)) and certificate.not_after is None and certificate.error:
-            cause = f"{certificate.error}; see `manor certificate list`"
+        if (certificate := certificates.get(domain)) and certificate.not_after is None and certificate.source:
+            cause = f"{certificate.error or 'its order has not finished'}; see `manor certificate list`"
             report.warnings.append(f"{domain} has no certificate yet, so only http://{domain} works: {cause}")
     report.warnings += [f"on {name_nodes(nodes)}, {text}" for text, nodes in survey.restrictions.items()]
     report.warnings += survey.warnings
@@ -223,6 +232,14 @@ def _report(
         nodes = name_nodes(survey.unprotected, "has", "have")
         report.failures.append(f"{nodes} not applied its passwords and allow lists; see `manor status`")
     return report
+
+
+def _awaits_first_order(certificate: CertificateInfo | None, open_for_s: float) -> bool:
+    """Return whether a new domain's order is undecided. Its error may date from before the ports were open."""
+    if certificate is None or certificate.not_after is not None or certificate.due_since is None:
+        return False
+    is_new = cluster_time() - certificate.due_since / 1000 < _NEW_ORDER_S
+    return is_new and open_for_s < (_PROBED_AGAIN_S if certificate.error else _ISSUED_WITHIN_S)
 
 
 def _is_plain(certificate: CertificateInfo | None) -> bool:
