@@ -8,9 +8,11 @@ import pytest
 
 from manor.backup import on_node, stored
 from manor.cli.data import backup
-from manor.cli.doctor.backups import check_backups
+from manor.cli.doctor.production import _check_volumes
 from manor.config.errors import ManorError
+from manor.model.backup_status import NodeBackups, report_backups
 from manor.model.schedule_parts import Schedule
+from manor.model.views.protection import protection_of
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations import backup_nodes
@@ -18,6 +20,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_first import back_up_roles
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.disk.volume import Volume
+from manor.volumes.pin import VolumePin
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
@@ -39,7 +42,9 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     context = SimpleNamespace(cluster=cluster, agent=None, options=options, warn=lines.append)
 
     def lacking():
-        return [finding.text.partition(";")[0] for finding in check_backups(cluster, [host])]
+        for key, newest in report_backups(NodeBackups(volumes=node.statuses()), keys).newest.items():  # as the leader
+            inventory.volumes[key].protection = protection_of(VolumePin(host="a", ts=1, off_site=newest), {"a"})
+        return [finding.text.partition(";")[0] for finding in _check_volumes(cluster) if "none of" in finding.text]
 
     assert lacking() == ["none of blog/data, shop/data"]
     assert backup._drill(context) == 1
@@ -48,7 +53,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     back_up_roles(transfer, ["shop"])
     assert lines == ["shop/cache: excluded", f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (method: live)"]
     assert lacking() == ["none of blog/data"]
-    assert next(check_backups(cluster, [host])).text.endswith("; run `manor backup now`")
+    assert next(_check_volumes(cluster)).text.endswith("; run `manor backup now`")
 
     configure(node, "old", key="wrong")
     with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
@@ -56,8 +61,8 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
 
     node.config_file.unlink()
     inventory.volumes["logs/spool"] = VolumeInfo("logs/spool", copies=["a"], users=["logs/agent"])
-    assert lacking() == ["none of logs/spool", "none of blog/data, shop/data"]
-    assert "`manor backup enable REPOSITORY`" in list(check_backups(cluster, [host]))[-1].text
+    assert lacking() == ["none of logs/spool", "none of blog/data"]
+    assert "`manor backup enable REPOSITORY`" in list(_check_volumes(cluster))[-1].text
 
 
 def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):

@@ -72,6 +72,14 @@ def test_the_only_backup_of_a_lost_volume_is_not_wiped(holder):
         view(pins, "a", a="dead", b=holder, c="alive").require_no_last_backup("b")
 
 
+def test_a_stored_backup_of_a_lost_volume_is_wiped_only_if_the_repository_has_one_as_new():
+    stored = [{"ts": 5, "file": "5.tar.gz", "hosts": ["a", "b"]}]
+    states = {"a": "dead", "b": "alive", "c": "alive"}
+    view(pinned("a", backups=stored, off_site={"ts": 6}), **states).require_no_last_backup("b")
+    with pytest.raises(SetupFailed, match="b has the newest backup of volume shop/data"):
+        view(pinned("a", backups=stored, off_site={"ts": 4}), **states).require_no_last_backup("b")
+
+
 def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tmp_path, monkeypatch):
     def refuse(*_):
         raise Refused("not found", 404, {})

@@ -11,16 +11,16 @@ from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
 from manor.config.errors import ManorError
 from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
-from manor.model.responses import Problem
+from manor.model.responses import NodeInfo, Problem
 from manor.model.schedule_parts import Schedule
-from manor.model.views.volumes import Inventory, VolumeInfo
+from manor.model.views.volumes import take_inventory
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from tests.docs.pages import DOCS, commands, is_shown
 
 PAGE = (DOCS / "howto/production.md").read_text()
-WITHOUT_SSH = {"check_size", "check_encryption", "check_problems", "check_backups", "check_production"}
+WITHOUT_SSH = {"check_size", "check_encryption", "check_problems", "check_production"}
 DRILLED = VolumeBackupStatus(since=1, last_good=2, drill=Drill(time=3, text="db became healthy on it"))
 
 
@@ -33,8 +33,15 @@ def site(tmp_path, monkeypatch):
         statuses={"shop/data": VolumeBackupStatus(since=1, last_good=2)},
         receivers=[],
     )
-    volumes = {name: VolumeInfo(name, "node1") for name in ("shop/data", "shop/uploads", "shop/cache", "blog/data")}
-    volumes["blog/data"].backups = volumes["shop/cache"].backups = ["on another node"]
+
+    def inventory(_):
+        pins = {key: {"host": "node1", "ts": 1} for key in ("shop/data", "shop/uploads", "shop/cache", "blog/data")}
+        for key in ("blog/data", "shop/cache"):
+            pins[key]["backups"] = [{"ts": 1, "file": "1.tar.gz", "hosts": ["node1", "node2"]}]
+        for key, status in site.statuses.items():
+            pins[key]["off_site"] = {"ts": status.last_good}
+        schedule = Schedule({"state": {"_cluster": {"volumes": pins}}})
+        return take_inventory(schedule, {"node1": NodeInfo(), "node2": NodeInfo()})
 
     def open_cluster(*_, **__):
         addresses = {f"node{number}": address for number, address in enumerate(site.addresses, 1)}
@@ -53,7 +60,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(
         VolumeAccess, "schedule", lambda _: Schedule({"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}})
     )
-    monkeypatch.setattr(BackupNodes, "inventory", lambda _: Inventory(volumes, {"node1"}))
+    monkeypatch.setattr(BackupNodes, "inventory", inventory)
     monkeypatch.setattr(BackupNodes, "call", respond)
     monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[]))
     monkeypatch.setattr(production, "list_receivers", lambda _: site.receivers)
@@ -86,10 +93,10 @@ def test_following_the_checklist_ends_all_warnings(site, capsys):
     assert run_doctor(capsys).split() == ["ok", "cluster", "no", "problems"]
 
 
-def test_off_site_backups_do_not_count_once_they_are_disabled(site, capsys):
+def test_off_site_backups_that_are_disabled_are_warned_of(site, capsys):
     site.statuses["blog/data"] = DRILLED
     site.repository = ""
-    assert "blog/data is backed up only inside the cluster; run `manor backup enable REPOSITORY`" in run_doctor(capsys)
+    assert "blog/data gets no new backups; run `manor backup enable REPOSITORY`" in run_doctor(capsys)
 
 
 @pytest.mark.parametrize(

@@ -21,12 +21,12 @@ from manor.model.backup_status import (
 )
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.model.views.data_loss import describe_loss
+from manor.model.views.protection import describe_disk_loss
 from manor.model.views.volumes import take_inventory
 from manor.verwalter.health import backup_ages as metric
 from manor.verwalter.health.backup_ages import backup_ages
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from manor.volumes.pin import OffSiteBackup, RestorableSpan, StoredBackup, VolumePin
+from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, StoredBackup, VolumePin
 from tests.model.test_problems import World
 
 KEY = "shop/data"
@@ -84,11 +84,15 @@ def test_the_spans_are_listed_without_their_node():
         ),
         (pin_with(STREAM, is_repository_local=True), "all of `data` (backed up only to that disk)"),
         (pin_with(Continuity(is_wal=True)), "all of `data` (no backup yet)"),
+        (
+            pin_with(None, saved=SavedCopy(ts=1, place="pc:f", size=1)),
+            "the writes to `data` since `manor volumes save`",
+        ),
         (None, "all of `data` (no backup yet)"),
     ],
 )
 def test_what_a_lost_disk_costs(pin, loss):
-    assert describe_loss({"data": pin}) == f"a lost disk costs {loss}"
+    assert describe_disk_loss({"data": pin}, {"a", "b"}) == f"a lost disk costs {loss}"
 
 
 def notices(backups):
@@ -173,4 +177,3 @@ def test_a_directory_on_the_nodes_disk_is_not_called_off_site(is_local, place):
         take_inventory(Schedule(schedule), {"a": NodeInfo()}).volumes[KEY]
     ).split("; ")
     assert continuous == f"continuous, {place}" and scheduled.endswith(f", {place}")
-    assert pin.has_off_site_backup != is_local

@@ -357,14 +357,22 @@ def test_later_writes_to_a_stale_copy_are_named_before_it_is_deleted(tmp_path, l
     assert ("the live copy lacks those writes" in said) == is_written
 
 
-@pytest.mark.parametrize("pin", [{}, {"continuous": {"spans": [{"since": 1, "until": 2}]}}])
+@pytest.mark.parametrize(
+    "pin",
+    [
+        {},
+        {"continuous": {"spans": [{"since": 1, "until": 2}]}},
+        {"backups": [{"ts": 1, "file": "1.tar.gz", "hosts": ["new"]}]},
+        {"off_site": {"ts": 1}, "is_repository_local": True},
+    ],
+)
 def test_a_stale_copy_that_is_the_last_one_is_not_deleted(tmp_path, pin):
     nodes = Nodes(tmp_path)
     nodes.pin.update(pin)
     nodes.states["new"] = "dead"
     with pytest.raises(ManorError, match="`manor volumes promote shop/data old`"):
         check_deletion(nodes, 0)
-    nodes.pin["off_site"] = {"ts": 1}
+    nodes.pin.update(off_site={"ts": 1}, is_repository_local=False)
     assert "the live copy of shop/data on new is lost" in check_deletion(nodes, 0)
 
 

@@ -51,7 +51,16 @@ export function describeProject(world: World): Project {
     services: [...Object.keys(SERVICES).map((name) => describeService(world, name, endpoints)), clean],
     images: { web: { build: "web" }, db: { image: text("postgres:17") }, seed: { build: "web" } },
     volumes: [
-      { name: `${PROJECT}/data`, node: "node3", users: [`${PROJECT}/db`], backups, next_off_site, spans, lost },
+      {
+        name: `${PROJECT}/data`,
+        node: "node3",
+        users: [`${PROJECT}/db`],
+        backups,
+        next_off_site,
+        spans,
+        lost,
+        protection: { level: lost ? "off-site" : "continuous" },
+      },
     ],
     releases: world.badRelease?.releases ?? role.versions.map(release).toSpliced(1, 0, FAILED_RELEASE),
     guarantees: GUARANTEES,

@@ -37,7 +37,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   assert.match(await row(page, "Services", /^clean/).innerText(), /job\s+succeeded at .* took 4.2 s\s+next run/)
   assert.match(
     await row(page, "Volumes", "1.5 GiB").innerText(),
-    /data\s+node3\s+1.5 GiB\s+db\s+continuous, off-site\s+.*, on node1 and node3\s+.*, off-site$/,
+    /data\s+node3\s+1.5 GiB\s+db\s+continuous\s+continuous, off-site\s+.*, on node1 and node3\s+.*, off-site$/,
   )
   assert.match(
     await row(page, "Releases", "v3").innerText(),

@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from manor.model.responses import NodeInfo
+from manor.model.views.protection import protection_of
 from manor.provision.errors import SetupFailed
 from manor.volumes.pin import VolumePin
 
@@ -77,12 +78,14 @@ class ClusterView:
             )
 
     def require_no_last_backup(self, name: str) -> None:
-        """Refuse if the node has the only backup of a lost volume, because removal deletes its backups."""
+        """Refuse if the node has the newest backup of a lost volume, because removal deletes its backups."""
         for key, pin in sorted(self.pins.items()):
-            holders = {host for backup in pin.backups for host in backup.hosts} & {name, *self.running}
-            if holders == {name} and not self._has_copy(pin.host, key):
+            newest_ts = protection_of(pin, self.running | {name}).full_backup_ts
+            left_ts = protection_of(pin, self.running - {name}).full_backup_ts
+            if left_ts != newest_ts and not self._has_copy(pin.host, key):
+                which = "only" if left_ts is None else "newest"
                 raise SetupFailed(
-                    f"{name} has the only backup of volume {key}, which is lost on {pin.host}; "
+                    f"{name} has the {which} backup of volume {key}, which is lost on {pin.host}; "
                     f"restore it first, starting with `manor volumes save {key} --last-backup`"
                 )
 

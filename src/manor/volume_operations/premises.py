@@ -150,10 +150,8 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
     pin = evidence.pins[key]
     promote = f"manor volumes promote {key} {node}"
     if not volume.replicated and (volume.lost or (live is not None and live.lacks(key))):
-        # The spans of a continuous backup are not enough to give up the last copy.
-        has_backup = bool(volume.backups or volume.off_site or volume.saved)
         remedy = f"use it with `{promote}`, or first fill the volume with `manor volumes load {key} SOURCE --node NODE`"
-        is_last = not has_backup and volume.copies == [node]
+        is_last = volume.protection.full_backup_ts is None and volume.copies == [node]
         text = f"the live copy of {key} on {volume.node} is lost, and {'no full' if is_last else 'only a'} backup"
         yield Finding(f"{text} or other copy would be left", is_warning=True, refusal=remedy if is_last else None)
     if copy is None:

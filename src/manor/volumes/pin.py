@@ -67,10 +67,6 @@ class ContinuousBackup(_Record, frozen=True, kw_only=True):
     every_s: int = 0  # between two increments, rounded up
     has_second_node: bool = False  # that gets the WAL within seconds
 
-    @property
-    def is_current(self) -> bool:
-        return any(span.until is None for span in self.spans)
-
 
 class SavedCopy(_Record, frozen=True, kw_only=True):
     """The last file that `manor volumes save` has made. The cluster cannot tell whether it still exists."""
@@ -188,12 +184,6 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     def has_existed(self) -> bool:
         """Return whether the volume has ever had data. If so, no start may create it."""
         return self.state in (State.SWAPPING, State.ARRIVING, State.PRESENT)
-
-    @property
-    def has_off_site_backup(self) -> bool:
-        """Return whether the repository has a backup of it, and outlives its node."""
-        has_spans = self.continuous is not None and bool(self.continuous.spans)
-        return (self.off_site is not None or has_spans) and not self.is_repository_local
 
     @property
     def abandoned_swap(self) -> str:

@@ -709,6 +709,14 @@ export type ProjectSummary = {
   replacing: Record<string, string>
 }
 
+export type Protection = {
+  level?: ProtectionLevel
+  can_restore?: boolean
+  full_backup_ts?: number | null
+}
+
+export type ProtectionLevel = "continuous" | "none" | "off-site" | "same disk" | "saved file" | "second node"
+
 export type ReleaseInfo = {
   version: string
   result: "current" | "deploying" | "failed" | "inactive" | "refused" | "replaced" | "rolled back"
@@ -1002,6 +1010,7 @@ export type VolumeInfo = {
   next_off_site?: number | "never" | "unknown"
   spans?: Array<RestorableSpan>
   is_repository_local?: boolean
+  protection?: Protection
 }
 
 export type VolumeWait = {

@@ -19,6 +19,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
               <th>Node</th>
               <th>Size</th>
               <th class="rare">Used by</th>
+              <th>Protection</th>
               <th>Last backup</th>
               <th class="rare">Next backup</th>
             </tr>
@@ -39,6 +40,9 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
                   </td>
                   <td class="rare">{volume.users?.map(withoutProject).join(", ") || "–"}</td>
                   <td>
+                    <Protection volume={volume} />
+                  </td>
+                  <td>
                     <LastBackups volume={volume} />
                   </td>
                   <td class="rare">
@@ -57,15 +61,22 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
   )
 }
 
+/** A leader with an older manor does not tell it. */
+function Protection({ volume }: { volume: VolumeInfo }) {
+  const level = volume.protection?.level
+  if (!level) return <span class="soft">unknown</span>
+  return <span class={level === "none" || level === "same disk" ? "warning" : undefined}>{level}</span>
+}
+
 /** The newest backup of each kind. */
 function LastBackups({ volume }: { volume: VolumeInfo }) {
   const { off_site: offSite, backups, saved, spans = [] } = volume
   const isContinuous = !volume.lost && spans.some((span) => !span.until)
   const stored = backups?.[0]
-  if (!offSite && !stored && !saved && spans.length === 0) return <span class="warning">never</span>
+  if (!offSite && !stored && !saved && spans.length === 0) return <span class="soft">never</span>
   return (
     <>
-      {(isContinuous || (!offSite && spans.length > 0)) && (
+      {spans.length > 0 && (
         <div>
           {isContinuous ? "continuous" : "continuous, interrupted"}
           <RepositoryPlace volume={volume} />

@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import Final
 
 from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
-from manor.cli.doctor.backups import check_backups
 from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.cli.doctor.problems import check_problems
 from manor.cli.doctor.production import check_production
@@ -124,6 +123,5 @@ CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Findi
     check_size,
     check_encryption,
     check_problems,
-    check_backups,
     check_production,
 )

@@ -11,6 +11,7 @@ from manor.backup.protocol import Request, Response
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.nodes.alerts import NO_RECEIVERS
 from manor.config.errors import ManorError
+from manor.model.views.protection import ProtectionLevel
 from manor.model.views.volumes import VolumeInfo
 from manor.ports import CANTAL_PORT
 from manor.provision.clusters import Cluster
@@ -36,37 +37,45 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
         yield Finding("off-site", Verdict.WARNING, f"unknown: {error}")
         return
     volumes = [volume for name, volume in sorted(inventory.volumes.items()) if name not in excluded]
+    if unpinned := [volume.name for volume in volumes if volume.node is None and volume.users]:
+        remedy = "a volume that exists on each node is not backed up; `x-manor: { backup: false }` accepts that"
+        yield Finding("backups", Verdict.WARNING, f"none of {', '.join(unpinned)}; {remedy}")
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
             response = nodes.call(node, Request(operation="status"))
         except ManorError as error:
             yield Finding(f"{node}: off-site", Verdict.WARNING, f"unknown: {error}")
-            continue
-        if response.id and response.status.repository is not None and response.status.repository.is_local:
-            remedy = "run `manor backup enable` with an S3 or SFTP repository"
-            text = f"the repository is on {node}'s own disk, and would be lost with it; {remedy}"
-            yield Finding(f"{node}: off-site", Verdict.WARNING, text)
-        for volume in volumes:
-            if volume.node == node:
-                yield from _check_volume(volume, response)
+        else:
+            yield from _check_node(node, [volume for volume in volumes if volume.node == node], response)
 
 
-def _check_volume(volume: VolumeInfo, response: Response) -> Iterator[Finding]:
-    """Warn of a volume that has had no drill, or is backed up only inside the cluster.
-
-    `check_backups` reports a volume without any backup, and `check_problems` a failed drill.
-    """
+def _check_node(node: str, volumes: Sequence[VolumeInfo], response: Response) -> Iterator[Finding]:
+    """Name the next step for each of a node's volumes. `check_problems` reports a failed backup or drill."""
     is_enabled = bool(response.id)
-    status = response.status.volumes.get(volume.name)
-    is_saved_here = status is not None and status.last_good is not None
-    if is_enabled and (is_saved_here or volume.off_site is not None):
-        if status is None or status.drill is None:
+    remedy = "run `manor backup now`"
+    if not is_enabled:
+        remedy = "run `manor backup enable REPOSITORY` once, then `manor backup now`"
+    if lacking := [volume.name for volume in volumes if volume.protection.level is ProtectionLevel.NONE]:
+        yield Finding(f"{node}: backups", Verdict.WARNING, f"none of {', '.join(lacking)}; {remedy}")
+    is_local = is_enabled and response.status.repository is not None and response.status.repository.is_local
+    if is_local:
+        text = f"the repository is on {node}'s own disk, and would be lost with it"
+        yield Finding(
+            f"{node}: off-site", Verdict.WARNING, f"{text}; run `manor backup enable` with an S3 or SFTP repository"
+        )
+    for volume in volumes:
+        level = volume.protection.level
+        is_off_site = level in (ProtectionLevel.OFF_SITE, ProtectionLevel.CONTINUOUS)
+        if level is ProtectionLevel.NONE:
+            continue
+        if not is_off_site and not is_local:
+            place = "to a saved file" if level is ProtectionLevel.SAVED else "inside the cluster"
+            yield Finding(f"{node}: off-site", Verdict.WARNING, f"{volume.name} is backed up only {place}; {remedy}")
+        elif not is_enabled:
+            yield Finding(f"{node}: off-site", Verdict.WARNING, f"{volume.name} gets no new backups; {remedy}")
+        elif (status := response.status.volumes.get(volume.name)) is None or status.drill is None:
             text = f"no restore of {volume.name} has been tested; run `manor backup drill {volume.name}`"
-            yield Finding(f"{volume.node}: drills", Verdict.WARNING, text)
-    elif volume.backups:
-        remedy = "manor backup now" if is_enabled else "manor backup enable REPOSITORY"
-        text = f"{volume.name} is backed up only inside the cluster; run `{remedy}`"
-        yield Finding(f"{volume.node}: off-site", Verdict.WARNING, text)
+            yield Finding(f"{node}: drills", Verdict.WARNING, text)
 
 
 def _check_receivers(cluster: Cluster) -> Iterator[Finding]:

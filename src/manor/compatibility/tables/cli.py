@@ -26,6 +26,7 @@ CHANGES = Changes(
         "cli.deploy": "cli.projects.deploy",
         "cli.deploy_compose": "deployment.assemble.compose_project",
         "cli.deprecated": "compatibility.retired.cli",
+        "cli.doctor.backups": "compatibility.retired.cli.doctor",
         "cli.down": "cli.projects.down",
         "cli.encrypt": "cli.access.encrypt",
         "cli.exec": "cli.services.exec",

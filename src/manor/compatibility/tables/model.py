@@ -7,6 +7,7 @@ CHANGES = Changes(
         "model.rules.failing_checks": "model.updates.failing_checks",
         "model.rules.rollback_safety": "model.updates.comparison",
         "model.rules.watch_policy": "model.updates.settings",
+        "model.views.data_loss": "compatibility.retired.protection",
     },
     names={
         "model.allowed_domains:ALLOW_DOMAIN": "compatibility.retired.action_writers:ALLOW_DOMAIN",

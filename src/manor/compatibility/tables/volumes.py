@@ -45,6 +45,8 @@ CHANGES = Changes(
         "volumes.policy.unsaved:why_unsaved": {"node": "compatibility.retired.report_documents:as_volume_facts"},
     },
     members={
+        "volumes.pin:ContinuousBackup.is_current": "compatibility.retired.protection:is_current",
+        "volumes.pin:VolumePin.has_off_site_backup": "compatibility.retired.protection:has_off_site_backup",
         "volumes.policy.actions:PinActions.apply": "compatibility.retired.action_readers:apply_to_pins",
         "volumes.presence:OwnVolumes.is_in_doubt": "compatibility.retired.unused.volumes:is_in_doubt",
     },

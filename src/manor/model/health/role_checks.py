@@ -15,6 +15,7 @@ from manor.model.role_errors import RoleError
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
+from manor.model.views.protection import protection_of
 from manor.model.volume_wait import VolumeCause, VolumeWait
 from manor.volumes.pin import VolumePin
 
@@ -245,10 +246,12 @@ def _volume_remedy(snapshot: HealthSnapshot, waits: Sequence[VolumeWait]) -> tup
         sentences.append(f"If it has booted but stays cut off, use `manor node start-services {first.node}`.")
     if first.cause in ("node_dead", "gone"):
         lost = _lost_volumes(snapshot, first)
-        if any(_can_restore(snapshot, pin) for pin in lost.values()):
+        live = {host for host, node in snapshot.nodes.items() if node.state != "dead"}
+        unprotected = {volume: pin for volume, pin in lost.items() if not protection_of(pin, live).can_restore}
+        if len(unprotected) < len(lost):
             sentences.append("If the data is gone for good, restore a backup.")
             command = ("manor", "backup", "restore", first.volume.partition("/")[0], "--lost")
-        sentences += _describe_missing_backups(snapshot, lost)
+        sentences += _describe_missing_backups(unprotected)
     for wait in waits:
         if wait.stale and wait.cause != "locked":
             promote = f"manor volumes promote {wait.volume} {wait.stale[0]}"
@@ -267,21 +270,11 @@ def _lost_volumes(snapshot: HealthSnapshot, wait: VolumeWait) -> dict[str, Volum
     return lost
 
 
-def _can_restore(snapshot: HealthSnapshot, pin: VolumePin) -> bool:
-    holders = (snapshot.nodes.get(host) for backup in pin.backups for host in backup.hosts)
-    return pin.has_off_site_backup or any(node is not None and node.state != "dead" for node in holders)
-
-
-def _describe_missing_backups(snapshot: HealthSnapshot, lost: Mapping[str, VolumePin]) -> Iterator[str]:
-    missing = []
-    for volume, pin in lost.items():
-        if _can_restore(snapshot, pin):
-            continue
-        if pin.saved is None:
-            missing.append(f"`{volume}`")
-        else:
+def _describe_missing_backups(pins: Mapping[str, VolumePin]) -> Iterator[str]:
+    for volume, pin in pins.items():
+        if pin.saved is not None:
             yield f"`{volume}` was saved to {pin.saved.place}; see `manor volumes load --help`."
-    if missing:
+    if missing := [f"`{volume}`" for volume, pin in pins.items() if pin.saved is None]:
         yield f"No backup of {', '.join(missing)} is known."
 
 

@@ -29,7 +29,7 @@ from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_g
 from manor.model.updates.data import find_data_sign
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
 from manor.model.updates.settings import describe_veto, find_setting, watch_settings
-from manor.model.views.data_loss import describe_loss
+from manor.model.views.protection import describe_disk_loss
 from manor.volumes.mounts import ServiceMounts
 from manor.volumes.pin import VolumePin
 
@@ -119,6 +119,7 @@ def find_guarantees(release: ReleaseSpec, facts: ClusterFacts) -> list[Guarantee
         Topic.BAD_RELEASE: project.on_bad_release,
         Topic.NODE_FAILURE: project.on_node_failure,
     }
+    live = {host for host, node in facts.nodes.items() if node.state != "dead"}
     guarantees = []
     for topic, rule in rules.items():
         services_of = defaultdict[_Outcome, list[str]](list)
@@ -127,7 +128,7 @@ def find_guarantees(release: ReleaseSpec, facts: ClusterFacts) -> list[Guarantee
         for outcome in sorted(services_of, key=lambda outcome: list(Effect).index(outcome.effect)):
             guarantee = Guarantee(topic, tuple(services_of[outcome]), *outcome)
             if outcome.effect is Effect.DOWN:
-                guarantee = replace(guarantee, loss=describe_loss(project.local_pins(guarantee.services)))
+                guarantee = replace(guarantee, loss=describe_disk_loss(project.local_pins(guarantee.services), live))
             guarantees.append(guarantee)
     return guarantees
 

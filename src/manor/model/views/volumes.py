@@ -9,6 +9,7 @@ from typing import Literal
 from manor.delivery.project_section import MountRecord
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
+from manor.model.views.protection import Protection, protection_of
 from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
@@ -31,6 +32,7 @@ class VolumeInfo:
     next_off_site: int | Literal["never", "unknown"] = "never"  # when its next off-site backup is due
     spans: list[RestorableSpan] = field(default_factory=list)  # the latest of its continuous backup, oldest first
     is_repository_local: bool = False  # what is called off-site here is in a directory on its node's own disk
+    protection: Protection = field(default_factory=Protection)
 
 
 @dataclass
@@ -47,9 +49,10 @@ def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Invento
     forgotten = schedule.cluster.forgotten
     pins = schedule.pins
     nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
+    live_nodes = {host for host, node in nodes.items() if node.state != "dead"}
     inventory = Inventory(
-        volumes={key: _describe(key, pin, nodes.get(pin.host)) for key, pin in pins.items()},
-        live_nodes={host for host, node in nodes.items() if node.state != "dead"},
+        volumes={key: _describe(key, pin, nodes.get(pin.host), live_nodes) for key, pin in pins.items()},
+        live_nodes=live_nodes,
         unreported={host for host, node in nodes.items() if node.report is None},
     )
     for host, node in nodes.items():
@@ -79,20 +82,22 @@ def deployed_mounts(schedule: Schedule, project: str) -> list[MountRecord]:
     return [] if section is None else [record for record in section.mounts if record.volume]
 
 
-def _describe(key: str, pin: VolumePin, node: NodeInfo | None) -> VolumeInfo:
+def _describe(key: str, pin: VolumePin, node: NodeInfo | None, live_nodes: set[str]) -> VolumeInfo:
+    is_lost = VolumeStatus(pin, _observe(key, pin, node)).is_lost
     return VolumeInfo(
         key,
         pin.host,
         backups=pin.backups,
         id=pin.id,
         generation=pin.generation,
-        lost=VolumeStatus(pin, _observe(key, pin, node)).is_lost,
+        lost=is_lost,
         off_site=pin.off_site,
         saved=pin.saved,
         replicated=pin.is_movable,
         next_off_site=_next_off_site(key, pin, node),
         spans=[] if pin.continuous is None else list(pin.continuous.spans),
         is_repository_local=pin.is_repository_local,
+        protection=protection_of(pin, live_nodes, is_lost=is_lost),
     )
 
 
