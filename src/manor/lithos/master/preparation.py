@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.delivery.layers import missing_layers
+from manor.kernel.timed_wait import wait_at_most
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.image_layers import prepared_layers, resolve_image
@@ -52,9 +52,7 @@ class ImagePreparer:
                     await in_thread(partial(self._prepare, name.partition("/")[0], image))
                     self._done.add(name)
             done()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ARRIVAL_POLL_S if images.keys() - self._done else None):
-                    await self.changed.wait()
+            await wait_at_most(self.changed, ARRIVAL_POLL_S if images.keys() - self._done else None)
 
     def _prepare(self, sandbox: str, image: Path) -> None:
         places = self._host.places

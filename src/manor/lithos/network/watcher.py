@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from manor.kernel import inotify, process
+from manor.kernel.timed_wait import wait_at_most
 from manor.lithos.events import Closed
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig, Places
@@ -235,9 +236,7 @@ class NetworkWatcher:
         while not self._wake.is_set() and self._router.map_stamp() == self._stamp:
             deadline = self._routes.next_deadline()
             idle_s = POLL_INTERVAL_S if self._error else idle_time(self._routes, process.boottime(), poll=poll)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(idle_s):
-                    await self._wake.wait()
+            await wait_at_most(self._wake, idle_s)
             if deadline is not None and process.boottime() >= deadline:
                 break
             if self._routes.frontends and self._router.ingress_stamp() != self._ingress_stamp:

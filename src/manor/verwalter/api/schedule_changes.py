@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import re
 from typing import Final
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.responses import CurrentSchedule
 
 TIMEOUT_MS_MAX: Final = 10_000
@@ -30,7 +30,5 @@ class ScheduleChanges:
         if not re.fullmatch("[0-9]{1,5}", timeout_ms) or int(timeout_ms) > TIMEOUT_MS_MAX:
             raise HttpProblem(400, f"`timeout` must be 0 to {TIMEOUT_MS_MAX} milliseconds")
         if request.query.get("hash", "") == self._hash:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(int(timeout_ms) / 1000):
-                    await self._replaced.wait()
+            await wait_at_most(self._replaced, int(timeout_ms) / 1000)
         return CurrentSchedule(hash=self._hash)

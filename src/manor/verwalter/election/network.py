@@ -18,6 +18,7 @@ from yarl import URL
 from manor.cantal.query_client import CantalError, Client
 from manor.config.errors import ManorError
 from manor.kernel.clock import ClockSteps
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.limits import NODES_MAX, scaled_timeout
 from manor.model.schedule import BadSchedule, Envelope, decode
 from manor.trust.keys import ClusterKeys
@@ -215,9 +216,7 @@ class Network(asyncio.DatagramProtocol):
             self._wake.clear()
             pause_s = min(SLEEP_MAX_S, self.node.wake_at() - time.monotonic())
             if pause_s > 0:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await self._wake.wait()
+                await wait_at_most(self._wake, pause_s)
             if time.monotonic() >= self.node.wake_at():
                 self.node.tick()
 

@@ -17,6 +17,7 @@ from manor.delivery.errors import DeliveryError
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.ingress.assets import AssetSource, sources_digest
 from manor.model.ingress.status import IngressFault
 from manor.model.schedule_parts import Schedule
@@ -98,7 +99,7 @@ class AssetKeeper:
                 self.on_change()
             self._applied.set()
             is_done = all(service.is_applied for service in self._services.values())
-            await _wait(self._changed, None if is_done else _RETRY_S)
+            await wait_at_most(self._changed, None if is_done else _RETRY_S)
 
     async def _remove(self, name: str) -> None:
         service = self._services[name]
@@ -138,7 +139,7 @@ class AssetKeeper:
                 if service.is_applied and not service.is_settled:
                     await self._settle(service)
             due = (service.catch_up_at for service in self._services.values())
-            await _wait(self._applied, min((max(_RETRY_S, at - time.monotonic()) for at in due), default=None))
+            await wait_at_most(self._applied, min((max(_RETRY_S, at - time.monotonic()) for at in due), default=None))
 
     async def _settle(self, service: _Service) -> None:
         async with service.lock:
@@ -203,9 +204,3 @@ def _find_wanted(schedule: Schedule) -> Iterator[tuple[str, _Wanted]]:
             if sources and (service := schedule.network.services.get(name)) is not None:
                 is_draining = any(backend.draining for backend in service.backends.values())
                 yield name, _Wanted(service.sandbox, sources, is_draining)
-
-
-async def _wait(event: asyncio.Event, within_s: float | None) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(within_s):
-            await event.wait()

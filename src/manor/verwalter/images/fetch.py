@@ -16,6 +16,7 @@ from manor.config.program_errors import first_errors
 from manor.delivery.batches import IN_FLIGHT, BatchQueue
 from manor.delivery.errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
 from manor.delivery.rsync_daemon import fetch_command
+from manor.kernel.timed_wait import wait_at_most
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PeerClient, UnknownRoute
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
@@ -101,9 +102,7 @@ class Fetcher:
 
     async def _wait_for_repair(self) -> None:
         self._requested.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DISK_RETRY_S):
-                await self._requested.wait()
+        await wait_at_most(self._requested, DISK_RETRY_S)
 
     def _sources(self, holders: set[str]) -> list[tuple[str, str]]:
         """Return the ids and addresses to try in one round."""

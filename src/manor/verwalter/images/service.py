@@ -9,6 +9,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.http.routes import Route
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.reports import Reports
 from manor.model.schedule import Envelope
 from manor.verwalter.api.forwarding import Forwarding
@@ -60,9 +61,7 @@ class ImageService:
     async def run(self) -> None:
         """Catch up and collect garbage, periodically and after each new schedule or image, until cancelled."""
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MAINTAIN_EVERY_S):
-                    await self._store.changed.wait()
+            await wait_at_most(self._store.changed, MAINTAIN_EVERY_S)
             self._store.changed.clear()
             with self._reporting("expiry"):  # separately: on a full disk, one step may fail and the next make room
                 await asyncio.to_thread(self._collector.expire_deliveries)

@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.kernel.timed_wait import wait_at_most
 from manor.lithos import process_config as lithos
 from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.model.ingress.routes import sandbox_problem
@@ -151,9 +152,7 @@ class IngressPublisher:
     async def _wait_for_change(self) -> None:
         """Wait for a `refresh`, or for the ingress to write another status."""
         while not self._changed.is_set() and self._read_status_stamp() == self._status_stamp:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if self._status_stamp is None else _STATUS_INTERVAL_S):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, None if self._status_stamp is None else _STATUS_INTERVAL_S)
 
     def _read_status_stamp(self) -> int | None:
         with contextlib.suppress(OSError):

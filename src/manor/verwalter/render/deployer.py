@@ -33,6 +33,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.schedule import BackupJob, Envelope
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_store import BackupStore
@@ -291,9 +292,7 @@ class Deployer:
         idle = (self.deployed[name] for name in (self._scheduled & self.deployed.keys()) - self._busy.keys())
         retry_ms = min((self._retry_at(role) for role in idle if not role.ok), default=None)
         timeout_s = None if retry_ms is None else max(0.05, (retry_ms - _now_ms()) / 1000)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._wake.wait()
+        await wait_at_most(self._wake, timeout_s)
 
     def _is_presumed_dead(self) -> bool:
         """Return whether the schedule lists this node as dead or returning.

@@ -25,6 +25,7 @@ from manor.features import Feature
 from manor.kernel.inotify import Watches
 from manor.kernel.pending_reboot import is_reboot_pending
 from manor.kernel.process import boot_id
+from manor.kernel.timed_wait import wait_at_most
 from manor.lithos import process_config as lithos
 from manor.model.backup_status import BackupReport, report_backups
 from manor.model.health.instance_history import History, mark_crash_loops
@@ -300,9 +301,7 @@ class Reporter:
         made_at, report, essence, look_every_s = float("-inf"), self._report(), b"", LOOK_EVERY_S
         is_told = False
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(look_every_s if is_told else min(look_every_s, self._between_s)):
-                    await self.woken.wait()
+            await wait_at_most(self.woken, look_every_s if is_told else min(look_every_s, self._between_s))
             now, status = time.monotonic(), self._status_stamp
             if now - self._images_at >= IMAGES_EVERY_S:
                 self._images_at = now

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from collections.abc import Callable, Set
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.kernel.files import write_whole
+from manor.kernel.timed_wait import wait_at_most
 from manor.lithos.process_config import standby_path
 from manor.model.schedule import Envelope, found_at
 from manor.verwalter.errors import Errors
@@ -93,9 +93,7 @@ class ServiceMapWriter(FileWriter):
 
     async def _wait_for_change(self) -> None:
         while not self._changed.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._poll_interval_s()):
-                    await self._changed.wait()
+            await wait_at_most(self._changed, self._poll_interval_s())
             if self._find_corrections() != self._corrections:
                 self._encode()
 

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.kernel.timed_wait import wait_at_most
 from manor.model.limits import scaled_timeout
 from manor.model.reports import Reports
 from manor.model.round_input import RoundInput
@@ -286,9 +287,7 @@ class Rounds:
             pause_s = due_at - time.monotonic()
             if leadership is None or runner is None or pause_s > 0:
                 self._woken.clear()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(None if leadership is None else min(1.0, max(0.001, pause_s))):
-                        await self._woken.wait()
+                await wait_at_most(self._woken, None if leadership is None else min(1.0, max(0.001, pause_s)))
                 self._check_nodes()
                 continue
             await self._run_one(leadership, runner)
