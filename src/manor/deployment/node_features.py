@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from manor.client.connection import Connection
 from manor.config.errors import ManorError
 from manor.features import Feature, has_feature
@@ -18,4 +20,8 @@ def nodes_without(agent: Client | Connection, feature: Feature) -> list[str]:
 
 def require_feature(agent: Client, feature: Feature, purpose: str) -> None:
     if outdated := nodes_without(agent, feature):
-        raise ManorError(f"manor on {', '.join(outdated[:5])} is too old {purpose}; upgrade with `manor setup`")
+        raise ManorError(describe_too_old(outdated, purpose))
+
+
+def describe_too_old(nodes: Sequence[str], purpose: str) -> str:
+    return f"manor on {', '.join(nodes[:5])} is too old {purpose}; upgrade with `manor setup`"

@@ -108,8 +108,7 @@ def test_the_files_that_a_restore_replaces_get_a_last_increment(node, tmp_path):
     assert sorted(os.listdir(data)) == ["during the restore", "early"]
 
 
-@pytest.mark.slow
-def test_a_restore_gets_the_latest_files_of_a_slow_volume_whose_increment_is_running(node, monkeypatch):  # noqa: F811
+def call_during_a_slow_backup(node, monkeypatch, function, argument):  # noqa: F811
     monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
     pin_volume(node)
     turn_on(node)
@@ -117,24 +116,20 @@ def test_a_restore_gets_the_latest_files_of_a_slow_volume_whose_increment_is_run
     node.update_status(KEY, continuity=Continuity(every_s=3600))
     with ThreadPoolExecutor(1) as pool:
         with node.locked(KEY, wait=False):
-            current = pool.submit(maintenance.catch_up, node, "shop")
+            current = pool.submit(function, node, argument)
             assert not wait([current], timeout=1).done
-        assert current.result() == [KEY]
+        return current.result()
+
+
+@pytest.mark.slow
+def test_a_restore_gets_the_latest_files_of_a_slow_volume_whose_increment_is_running(node, monkeypatch):  # noqa: F811
+    assert call_during_a_slow_backup(node, monkeypatch, maintenance.catch_up, "shop") == [KEY]
     assert len(list_continuous(node.restic()).increments) == 1
 
 
 @pytest.mark.slow
 def test_a_volume_that_is_about_to_be_deleted_gets_an_increment_however_long_that_takes(node, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(paused_copy, "_COARSE_NS", 0)
-    pin_volume(node)
-    turn_on(node)
-    (node.target(KEY).path / "upload").touch()
-    node.update_status(KEY, continuity=Continuity(every_s=3600))
-    with ThreadPoolExecutor(1) as pool:
-        with node.locked(KEY, wait=False):  # by another backup
-            current = pool.submit(store_last_writes, node, KEY)
-            assert not wait([current], timeout=1).done
-        current.result()
+    call_during_a_slow_backup(node, monkeypatch, store_last_writes, KEY)
     node.update_status(KEY, continuity=None)  # as just after `manor backup enable`
     store_last_writes(node, KEY)
     assert [one.origin for one in list_continuous(node.restic()).increments] == [1, 1], "also without a change"

@@ -313,7 +313,8 @@ def test_a_moment_before_the_first_backup_of_new_content_does_not_get_the_old(ev
 
     unsaved = facts([], {key: new}, continuous=streamed("old", 5, 6, old) if is_wal else Listing(increments=[before]))
     nearest = "06:00:00.000" if is_wal else "09:59:59"
-    refusal = f"{key} {event} .* no backup since; .* `--at 1970-01-01T{nearest}Z`(\\. A volume|$)"
+    hint = "A volume that has that moment can be restored by itself, as shop/VOLUME"
+    refusal = f"{key} {event} .* no backup since; .* `--at 1970-01-01T{nearest}Z`\\. {hint}$"
     with pytest.raises(UnclearChoice, match=refusal):
         plan(unsaved, at=12 * HOUR)
     assert plan(unsaved, at=parse_time("now")).steps[0].snapshot.origin == HOUR

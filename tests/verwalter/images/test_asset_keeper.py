@@ -5,6 +5,7 @@ import errno
 from types import SimpleNamespace
 
 import msgspec
+import pytest
 
 from manor.model.ingress.assets import AssetSource, sources_digest
 from manor.model.schedule_parts import Schedule
@@ -55,6 +56,18 @@ def test_a_release_runs_until_it_has_drained_and_its_files_go_with_its_protectio
         await node.until(lambda: list(node.store.list_stored()) == ["static/one.js"])
         node.want(AssetSource("not-delivered-yet", second.setting, protection=1))
         await node.until(lambda: not node.served.exists())
+
+    node.play(scenario)
+
+
+@pytest.mark.parametrize("change", [{"setting": "/app/static/js:/static/js"}, {"protection": 1}])
+def test_nothing_is_kept_from_a_release_with_another_directory_or_protection(tmp_path, change):
+    node = Node(tmp_path)
+    first, second = node.release("v1", {"one.js": "1"}), node.release("v2", {"config.json": "private", "js/A.JS": "2"})
+
+    async def scenario():
+        assert await node.follow(first, second) == ["static/config.json", "static/js/A.JS", "static/one.js"]
+        assert await node.follow(msgspec.structs.replace(second, **change), draining=["web-a"]) == []
 
     node.play(scenario)
 

@@ -4,7 +4,6 @@ import os
 import time
 
 import pytest
-from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.delivery.layers import LAYER_FILE, LayerFile
@@ -138,10 +137,3 @@ def test_the_setting_has_a_directory_and_a_path():
     for text in ("/app/static", "static:/static", "/app:static", "/app:", "/:/", "/a/..:/a", "/a:/..", "/a:/b\n"):
         with pytest.raises(ValueError, match="write both from `/`"):
             parse_assets(text)
-
-
-@pytest.mark.parametrize("change", [{"setting": "/app/static/js:/static/js"}, {"protection": 1}])
-def test_nothing_is_kept_from_a_release_with_another_directory_or_protection(site, change):
-    first, second = site.release("v1", {"one.js": "1"}), site.release("v2", {"config.json": "private", "js/A.JS": "2"})
-    assert sorted(site.run(first, second)) == ["static/config.json", "static/js/A.JS", "static/one.js"]
-    assert site.run(replace(second, **change)) == {}

@@ -17,7 +17,7 @@ from manor.config.errors import visible
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.image_files import files_below
 from manor.deployment.findings import Finding, Severity
-from manor.deployment.node_features import nodes_without
+from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
 from manor.features import Feature
@@ -52,9 +52,10 @@ _PLAIN_PATH: Final = re.compile(r"(/[\w.@+-]+)+", re.ASCII)
 def check_assets(connection: Connection, project: Project, release: BuiltRelease) -> Iterator[Finding]:
     """Refuse a setting that would keep nothing, or too much."""
     daemons = {name: record for name, record in release.spec.daemons.items() if record.assets}
+    outdated = nodes_without(connection, Feature.ASSETS) if daemons else []
     for name, record, root, _ in release.built(daemons):
-        if outdated := nodes_without(connection, Feature.ASSETS):
-            problem: str | None = f"manor on {', '.join(outdated[:5])} is too old for it; upgrade with `manor setup`"
+        if outdated:
+            problem: str | None = describe_too_old(outdated, "for it")
         elif name not in _served_daemons(release):
             problem = "only a service with a domain, or with port 80, can have it; set it on the one that has"
         else:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.deployment.findings import Finding, Severity
-from manor.deployment.node_features import nodes_without
+from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import role_routes, routes_of
@@ -97,17 +97,13 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
         ([route for route in wanted if route.scheme], "scheme", Feature.ROUTE_SCHEME),
     ):
         if routes and (outdated := nodes_without(agent, feature)):
-            problems[routes[0]] = _too_old(outdated, key)
+            problems[routes[0]] = describe_too_old(outdated, f"for `{key}`")
     extended = [route for route in wanted if route.options]
     compressed = [route for route in wanted if route.options and route.options.compress]
     for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
         if routes and (outdated := old_ingress_nodes(agent, needed)):
-            problems[routes[0]] = _too_old(outdated, key)
+            problems[routes[0]] = describe_too_old(outdated, f"for `{key}`")
     return problems
-
-
-def _too_old(nodes: Sequence[str], key: str) -> str:
-    return f"manor on {', '.join(nodes[:5])} is too old for `{key}`; upgrade with `manor setup`"
 
 
 def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORMAT) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -110,18 +111,17 @@ class NetworkWatcher:
         ending = asyncio.create_task(_end_streams(current_record, last_requests, self._overlaps))
         self._ending_streams.add(ending)
         ending.add_done_callback(self._ending_streams.discard)
-        silence_s = max(self._config.drain_delay, record.kill_timeout)
         while (record := current_record()) and record.drain and record.term_sent_at is None:
             if record.closed_at is not None:
                 is_closed = record.id in self._routes.closed
+                silence_s = self._silence_s(record)
                 if is_closed and await asyncio.to_thread(last_requests.finish, record.closed_at, silence_s):
                     return True
                 await asyncio.sleep(LAST_REQUESTS_POLL_S)
                 continue
-            has_drained = False
+            has_drained, overlaps = False, self._overlaps(record)
             service = self._routes.service_of.get(record.name)
             if progress.is_withdrawn(record.id, self._routes, process.boottime()):
-                overlaps = self._overlaps(record)
                 containers = self._routes.container_addresses
                 connections, requests = await asyncio.to_thread(last_requests.survey, containers, overlaps=overlaps)
                 has_drained = progress.has_ended(connections, process.boottime(), requests)
@@ -129,10 +129,9 @@ class NetworkWatcher:
                 service = self._routes.service_of.get(record.name)  # a pause may have begun meanwhile
             if service is None or service.pause is None:
                 if has_drained:
-                    await asyncio.sleep(_LATE_ASSETS_S if _is_last_of_release(record, service) else 0)
+                    await asyncio.sleep(_LATE_ASSETS_S if overlaps and _is_last_of_release(record, service) else 0)
                     return True
             elif self._is_time_to_close(record, record.drain, service, has_drained=has_drained):
-                silence_s = min(silence_s, service.pause.max_wait_s / 2)
                 finish_within_s = min(requests_within_s(record, record.drain), service.pause.max_wait_s)
                 close(Closed(record.id, finish_within_s))
                 await asyncio.sleep(LAST_REQUESTS_POLL_S)
@@ -142,10 +141,15 @@ class NetworkWatcher:
 
     def _overlaps(self, record: Record) -> bool:
         """Return whether other instances serve in place of a retiring one, so that no client waits for its exit."""
-        # `service_of` forgets an instance at its stop signal.
-        service = self._routes.service_of.get(record.name) or _find_draining_service(record, self._routes.cluster_map)
+        service = _find_service(record, self._routes.cluster_map)
         backends = () if service is None or service.pause else service.backends.values()
         return any(backend.ready for backend in backends)
+
+    def _silence_s(self, record: Record) -> float:
+        """Return for how long a closed instance's response may be silent before it counts as an idle stream."""
+        service = _find_service(record, self._routes.cluster_map)
+        limit_s = service.pause.max_wait_s / 2 if service and service.pause else math.inf
+        return min(max(self._config.drain_delay, record.kill_timeout), limit_s)
 
     def _is_time_to_close(self, record: Record, drain: Drain, service: Service, *, has_drained: bool) -> bool:
         now = process.boottime()
@@ -305,7 +309,8 @@ class NetworkWatcher:
             _add_reader(events.fileno(), changed, resources)
 
 
-def _find_draining_service(record: Record, services: ServiceMap | None) -> Service | None:
+def _find_service(record: Record, services: ServiceMap | None) -> Service | None:
+    """Return an instance's service, also once it is closed or has had its stop signal, and so has no route."""
     sandbox, _, entry = InstanceName.parse(record.name).entry.partition("/")
     own = (service for service in (services.services.values() if services else ()) if service.sandbox == sandbox)
     for service in own:
@@ -316,7 +321,7 @@ def _find_draining_service(record: Record, services: ServiceMap | None) -> Servi
 
 def _is_last_of_release(record: Record, service: Service | None) -> bool:
     """Return whether the ingress can repeat a 404 on this instance, and on no other of its release that stays."""
-    if service is None or not any(backend.ready for backend in service.backends.values()):
+    if service is None:
         return False
     entry = InstanceName.parse(record.name).entry.partition("/")[2]
     is_placed = any(entry in backend.entries for backend in service.backends.values())

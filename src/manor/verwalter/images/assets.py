@@ -89,11 +89,16 @@ class AssetKeeper:
             self._changed.clear()
             before = dict(self.digests), dict(self.faults)
             wanted = dict(_find_wanted(self._schedule))
-            for name, service in list(self._services.items()):
-                # Its files must go with their routes, even if the next image has yet to arrive.
-                if name not in wanted or service.store.scope not in (None, wanted[name].sources[0].scope):
-                    await self._remove(name)
-            for name in wanted:
+            # Files must go with their routes, even if the next image has yet to arrive.
+            outdated = [
+                name
+                for name, service in self._services.items()
+                if name not in wanted or service.store.scope not in (None, wanted[name].sources[0].scope)
+            ]
+            for name in outdated:
+                await self._remove(name)
+            unremoved = self._services.keys() & outdated
+            for name in wanted.keys() - unremoved:
                 await self._apply(name, wanted[name])
             if (self.digests, self.faults) != before:
                 self.on_change()
@@ -115,8 +120,7 @@ class AssetKeeper:
             self._services[name] = _Service(AssetStore(self._root / name))
         service = self._services[name]
         last = service.store.sources
-        draining = last if wanted.is_draining and service.store.scope == wanted.sources[0].scope else []
-        sources = list(dict.fromkeys([*draining, *wanted.sources]))
+        sources = list(dict.fromkeys([*(last if wanted.is_draining else []), *wanted.sources]))
         if not service.is_applied or {*sources} != {*last}:
             service.is_applied = False
             place = self._images.place(wanted.sandbox)

@@ -50,13 +50,13 @@ class AssetStore:
     def apply(self, sources: Sequence[AssetSource], image_dir: Path) -> None:
         """Serve what only some of these running releases have, and what only the last ones had.
 
-        They all have one scope. Raises ManorError for a release beyond the limit.
+        They all have the store's scope, if it has one. Raises ManorError for a release beyond the limit.
         """
-        if self.scope != sources[0].scope:
+        assert self.scope in (None, sources[0].scope)
+        if not self.sources:  # nothing says who may see files that are left here
             remove_tree(self._directory)
-            self.sources = []
         retired = [source for source in self.sources if source not in sources]
-        listings = {source: _list_assets(image_dir, source) for source in (*retired, *sources)}
+        listings = {source: list_assets(image_dir, source) for source in (*retired, *sources)}
         common = set.intersection(*(set(listings[source]) for source in sources))
         files = {path: (source, file) for source, listing in listings.items() for path, file in listing.items()}
         for path in files.keys() - common:
@@ -147,7 +147,7 @@ def has_image(image_dir: Path, source: AssetSource) -> bool:
     return (image_dir / source.image).is_dir() and not missing_layers(image_dir / source.image)
 
 
-def _list_assets(image_dir: Path, source: AssetSource) -> dict[str, Path]:
+def list_assets(image_dir: Path, source: AssetSource) -> dict[str, Path]:
     """Return a release's assets by path. It has none if its image is gone, or lacks the directory."""
     check_image_name(source.image)
     directory, url_path = assets.parse_assets(source.setting)

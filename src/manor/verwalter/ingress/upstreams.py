@@ -129,7 +129,7 @@ class Upstreams:
         `headers` are set in addition to the usual ones. Their values, and a `uri` that replaces the request's, are
         nginx's syntax. With `tls_domain`, the port speaks TLS, and no other domain shares the connections.
         """
-        directives = [self.log(service), _set_headers(headers) if headers else ""]
+        directives = self._prepare(service, headers, tls_domain)
         if sticky and self._instance_addresses.get(service):
             variable = self._cookies.setdefault((service, sticky), f"sticky{len(self._cookies)}")
             name = self._sticky_upstreams.setdefault(
@@ -140,8 +140,6 @@ class Upstreams:
             directives.append(_QUIET)
         else:
             name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
-        if tls_domain:
-            directives.append(_TLS)
         grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
         directives.append(f"if ($is_once) {{ proxy_pass {http}://{name}-once{uri}; }}")
         directives.append(f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }}")
@@ -153,14 +151,15 @@ class Upstreams:
         """Do `forward` for a GET, and repeat it on each release for as long as the response is 404."""
         name = self._both_upstreams.setdefault((service, port, tls_domain), f"both{len(self._both_upstreams)}")
         directives = [
-            self.log(service),
-            _set_headers(headers) if headers else "",
+            *self._prepare(service, headers, tls_domain),
             _QUIET,
-            _TLS if tls_domain else "",
             "proxy_next_upstream error timeout http_404;",
             f"proxy_pass {'https' if tls_domain else 'http'}://{name}{uri};",
         ]
         return " ".join(directives)
+
+    def _prepare(self, service: str, headers: Mapping[str, str] | None, tls_domain: str | None) -> list[str]:
+        return [self.log(service), _set_headers(headers) if headers else "", *([_TLS] if tls_domain else [])]
 
     def definitions(self) -> Iterator[str]:
         """Yield the upstreams and log formats, which must precede the blocks that use them."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from manor.model.network.allocation import routable_ipv4
 from manor.model.network.service_map import ReleaseIp, Service
 from manor.model.reports import Instance
 
@@ -24,15 +23,16 @@ def assign_releases(service: Service, numbers: Sequence[int], reports: _Reports)
     if len(entries) != len(numbers):
         return tuple(ReleaseIp(number=number) for number in numbers)
     return tuple(
-        ReleaseIp(number=number, entry=entry, addresses=tuple(sorted(_addresses(service, entry, reports))))
+        ReleaseIp(number=number, entry=entry, addresses=tuple(sorted(_serving_addresses(service, entry, reports))))
         for number, entry in zip(numbers, entries, strict=True)
     )
 
 
-def _addresses(service: Service, entry: str, reports: _Reports) -> Iterator[str]:
-    for host in service.backends:
+def _serving_addresses(service: Service, entry: str, reports: _Reports) -> Iterator[str]:
+    """Yield those of the backends' addresses whose instances are the entry's, and have not drained."""
+    for host, backend in service.backends.items():
         for name, instance in (reports.get(host) or {}).items():
-            is_serving = instance.state == "ready" or (instance.state == "stopping" and not instance.drained)
             is_own = name.rpartition(".")[0] == f"{service.sandbox}/{entry}"
-            if is_own and is_serving and (address := routable_ipv4(instance.overlay_address)):
+            address = instance.overlay_address
+            if is_own and not instance.drained and address in (*backend.ready_addresses, *backend.draining_addresses):
                 yield address

@@ -5,6 +5,8 @@ It stays in `failed`, so that `version: latest` does not start it again and agai
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from manor.model import verdict as rule
@@ -21,30 +23,24 @@ from manor.verwalter.scheduler.roles.data_checks import has_changed_since
 
 def note_shared_failure(role: RoleRound) -> None:
     """Compare the old release's failures with those of the one that is being rolled back, or has just been."""
-    state = role.state
-    update = state.update
+    update, watch = role.state.update, role.state.watch
     if update is not None and update.phase is Phase.REVERTING:
-        version = state.slots[update.target].version
-    elif state.watch is not None:
-        version = state.watch.verdict.version
-    else:
-        return
+        _clear_if(role, role.state.slots[update.target].version, lambda failure: _starts_alike(role, update, failure))
+    elif watch is not None:
+        _clear_if(role, watch.verdict.version, lambda _: _serves_alike(role, watch))
+
+
+def _clear_if(role: RoleRound, version: str, fails_alike: Callable[[Failure], bool]) -> None:
+    state = role.state
     failure = state.failed.get(version)
     if failure is None or failure.is_shared:
         return
     # After a migration, the old release's failure is the new one's doing.
-    if has_changed_since(role, state.version) or not _fails_alike(role, failure):
+    if has_changed_since(role, state.version) or not fails_alike(failure):
         return
     finding = f"{state.version} fails in the same way, so {version} does not count as failed"
     state.failed[version] = replace(failure, is_shared=True, reason=f"{failure.reason}; {finding}")
     role.say(finding)
-
-
-def _fails_alike(role: RoleRound, failure: Failure) -> bool:
-    update = role.state.update
-    if update is not None and update.phase is Phase.REVERTING:
-        return _starts_alike(role, update, failure)
-    return role.state.watch is not None and _serves_alike(role, role.state.watch)
 
 
 def _starts_alike(role: RoleRound, update: Update, failure: Failure) -> bool:
