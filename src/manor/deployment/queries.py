@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
 
 from manor.client.connection import Connection
 from manor.delivery.origin import Origin
@@ -12,6 +12,7 @@ from manor.model.documents import convert_leniently
 from manor.model.release import ReleaseBase, ReleaseSpec
 from manor.model.responses import RoleInfo
 
+_T = TypeVar("_T")
 _RoleDocuments = dict[str, dict[str, object] | None]
 
 
@@ -46,21 +47,21 @@ def fetch_base(agent: Client | Connection, project: str, version: str | None = N
 
 def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
     """Version -> where it came from. None if the node is too old to record origins."""
-    try:
-        return agent.get(f"/v1/releases/{role}", dict[str, Origin | None])
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return None
+    return fetch_if_known(agent, f"/v1/releases/{role}", dict[str, Origin | None])
 
 
 ENABLE: Final = "manor setup --default-sandbox"
 
 
 def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
+    return fetch_if_known(agent, "/v1/default-sandbox", DefaultSandbox) or DefaultSandbox()
+
+
+def fetch_if_known(agent: Client | Connection, path: str, into: type[_T]) -> _T | None:
+    """Return a response, or None if the node is too old for the route."""
     try:
-        return agent.get("/v1/default-sandbox", DefaultSandbox)
+        return agent.get(path, into)
     except Refused as error:
         if error.status != 404:
             raise
-        return DefaultSandbox()  # an older node
+        return None

@@ -106,6 +106,7 @@ class ServiceBackend(Struct, frozen=True, kw_only=True):
 
 class ServicePart(Struct, frozen=True, kw_only=True):
     sandbox: str = ""
+    number: int = 0
     ports: dict[str, int] = {}
     request_ports: list[int] = []
     listens: bool = False

@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -71,3 +72,31 @@ def test_a_new_node_and_one_that_was_down_serve_the_assets_of_every_release(tmp_
         deploy(5, setting="")
         for node in cluster.names:
             wait_until(lambda node=node: scripts(node) == [404, 404, 404, 404, "5"], f"no assets on {node}")
+
+
+def test_a_wrong_url_path_fails_and_a_deleted_private_file_is_never_public(tmp_path):
+    project = tmp_path / "shop"
+    with installed_machines(1) as cluster:
+        user = Deployer(cluster, tmp_path / "user", None)
+
+        def write(number, path, setting):
+            write_layout(project / f"image{number}", [busybox_layer(), layer((f"www/{path}", b"text", 0o644, 0))])
+            (project / "compose.yaml").write_text(COMPOSE % (number, setting))
+
+        def statuses_until(deployment):
+            while not deployment.done():
+                yield get(cluster, "node1", "/private/plan.txt")
+
+        project.mkdir()
+        user.manor(project, "setup", "node1")
+        write(1, "private/plan.txt", "routes: [{domain: shop.test, path: /private, allow: [192.0.2.1]}]")
+        user.manor(project, "deploy")
+        write(2, "static/main.js", "assets: '/www/static:/assets'")
+        with ThreadPoolExecutor(1) as pool:
+            deployment = pool.submit(user.manor, project, "deploy", status=1)
+            assert {403} <= set(statuses_until(deployment)) <= {403, 404}
+        assert "runs, but open pages will lose its assets: it answers /assets/main.js with 404" in deployment.result()
+
+        write(3, "static/main.js", "assets: '/www/static:/static'")
+        user.manor(project, "deploy")
+        assert get(cluster, "node1", "/private/plan.txt") == 404

@@ -97,9 +97,10 @@ def test_neither_links_nor_pages_nor_hidden_files_are_kept(site, tmp_path):
     (site.images / "v1/app/host").symlink_to(site.images / "v1/app/static")
     second = site.release("v2", {"b.js": ""})
     assert sorted(site.run(first, second)) == ["static/a.js", "static/b.js"]
+    site.store = AssetStore(site.served.with_name("other"))
     assert site.run(AssetSource("v1", "/app/host:/host"), AssetSource("v2", "/app/host:/host")) == {}
     with pytest.raises(ManorError, match="not a valid image name"):
-        site.run(AssetSource("../images/v1", first.setting))
+        site.run(AssetSource("../images/v1", "/app/host:/host"))
     with pytest.raises(FileNotFoundError):
         site.store.read("../.web.json")
 

@@ -157,6 +157,30 @@ def test_starting_instances_get_traffic_only_until_one_has_been_ready():
     assert found == [True, True, False, False, False]
 
 
+@pytest.mark.parametrize("later", [{}, {"path": "/private"}])
+def test_a_removed_allow_list_lasts_while_a_404_can_be_repeated_on_the_old_release(later):
+    def protection(network):
+        routes = scheduled_routes({"network": network})
+        return {route.address: route.options.allow[0] for route in routes if route.is_protected}
+
+    def derive_with(route, slots, parent=None, **old):
+        routes = [{"domain": "a.test", "port": 80} | keys for keys in ({}, route)]
+        host = node(a="ready", b="ready")
+        for number, instance in enumerate(host["report"]["instances"].values()):
+            instance["overlay_address"] = f"10.216.0.{number + 2}"
+        host["report"]["instances"]["shop/db-a.0"] |= old
+        roles = {"shop": {"services": {"db": {"listen": [80], "networks": ["front"], "routes": routes}}}}
+        return derive(roles, {"x": host}, slots, [parent] if parent else [])
+
+    both = derive_with({"path": "/private", "allow": ["192.0.2.1"]}, "ab")
+    draining = derive_with(later, "b", both, state="stopping")
+    assert protection(draining) == protection(derive_with(later, "b", draining)) == {"a.test/private": "192.0.2.1"}
+    assert "errors" not in draining
+    assert protection(derive_with(later, "b", draining, state="stopping", drained=True)) == {}
+    changed = derive_with({"path": "/private", "allow": ["192.0.2.2"]}, "b", both, state="stopping")
+    assert protection(changed) == {"a.test/private": "192.0.2.2"}
+
+
 def test_compress_is_stored_where_an_older_node_does_not_stumble_over_it():
     routes = [{"domain": "a.test", "path": "/plain", "port": 80}, {"domain": "b.test", "port": 80, "compress": True}]
     network = derive({"shop": {"services": {"db": {"listen": [80], "routes": routes}}}}, {"x": node(a="ready")})

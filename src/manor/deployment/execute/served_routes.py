@@ -10,8 +10,10 @@ from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.config.errors import visible
+from manor.deployment.queries import fetch_if_known
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import describe_routes
+from manor.model.ingress.assets import UnservedAsset
 from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
 
@@ -47,6 +49,22 @@ def check_served(
     for text in report.warnings:
         warn(visible(text))
     _require_served(report)
+
+
+def check_assets_served(connection: Connection, role: str) -> None:
+    """Raise DeployFailed if a service does not offer its assets at the URL path of its setting."""
+    unserved = fetch_if_known(connection, f"/v1/delivery/assets/{role}", list[UnservedAsset])
+    if unserved:
+        raise DeployFailed("\n".join(visible(_describe_unserved(role, asset)) for asset in unserved))
+
+
+def _describe_unserved(role: str, asset: UnservedAsset) -> str:
+    if asset.status is None:
+        cause = f"none of its routes covers {asset.path}"
+    else:
+        cause = f"it answers {asset.path} with {'a page' if asset.status == 200 else asset.status}"
+    remedy = "after the colon in `assets`, write the path at which the server offers that directory"
+    return f"{role}/{asset.daemon} runs, but open pages will lose its assets: {cause}; {remedy}"
 
 
 def _observe(connection: Connection, routes: Sequence[Route]) -> RouteReport:

@@ -16,7 +16,7 @@ from manor.client.snapshot import ClusterView, fetch_schedule
 from manor.client.timeouts import SETTLES_WITHIN_S, STAYS_UP_S
 from manor.client.wait import QUIET_S, DeadlineExceeded, WaitFailed, retry
 from manor.config.errors import ManorError, visible
-from manor.deployment.execute.served_routes import check_served, describe_served
+from manor.deployment.execute.served_routes import check_assets_served, check_served, describe_served
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes
 from manor.deployment.plan.goal import DATA_IN_PLACE, Goal
 from manor.deployment.release import DeployFailed
@@ -189,6 +189,8 @@ def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     for line in describe_served(session.connection, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:
+        if goal.has_assets:
+            check_assets_served(session.connection, goal.project)
         if goal.routes is not None or (goal.served is not None and not goal.served):
             continue
         try:

@@ -27,6 +27,7 @@ class Goal(Struct, frozen=True, kw_only=True):
     ready: Collection[str] = ()  # other services that must be ready
     done: str = DATA_IN_PLACE  # what has succeeded, even if they are not
     routes: Sequence[Route] | None = None  # to check and list; None: those that the schedule has for `served`
+    has_assets: bool = False  # the services must offer them where their settings say
     had_routes: bool = False  # before the change; they must be gone even if it leaves none to check
     served: Collection[str] | None = None  # None: all services
     must_serve: bool = True  # otherwise a route of `served` that fails only gets a warning

@@ -136,6 +136,7 @@ class ReleaseStep(Struct, frozen=True, kw_only=True):
             judged=self.version or self.judged,
             watch_s=None if watch.action == "off" else watch.seconds,
             replication=bool(spec.declared("volumes")),
+            has_assets=any(daemon.assets for daemon in spec.daemons.values()),
             routes=() if self.role.is_in_roles_file else routes_of(self.built),
         )
 

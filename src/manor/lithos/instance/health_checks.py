@@ -193,7 +193,8 @@ def _describe_exit(command: Sequence[str], status: int, output: int, *, with_sec
     except BlockingIOError:
         first_line = ""
     cause = why_not_executed(command, status, first_line)
-    detail = cause if with_secrets else first_line  # its output could put a secret into status.json
+    hidden = first_line and "its output may have secrets, so run it with `manor exec` to see that"
+    detail = (cause or hidden) if with_secrets else first_line
     failure = f"status {status}: {detail}" if detail else f"status {status}"
     if cause is not None:
         raise _NotExecuted(failure)

@@ -60,6 +60,14 @@ class AssetSource(msgspec.Struct, frozen=True):
         return f"{self.protection} {self.setting}"
 
 
+class UnservedAsset(msgspec.Struct, frozen=True):
+    """A file that a service does not offer at the URL path which its setting gives."""
+
+    daemon: str
+    path: str
+    status: int | None  # 404, or 200 for a page in its place. None: no route leads to that path
+
+
 def parse_assets(setting: str) -> tuple[str, str]:
     """Return a setting's directory and URL path, each without a final slash. Raises ValueError."""
     match = _SETTING.fullmatch(setting)

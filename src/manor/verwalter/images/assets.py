@@ -7,6 +7,7 @@ import contextlib
 import random
 import time
 from collections.abc import Callable, Iterator
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
@@ -18,13 +19,14 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.kernel.timed_wait import wait_at_most
-from manor.model.ingress.assets import AssetSource, sources_digest
+from manor.model.ingress.assets import AssetSource, UnservedAsset, sources_digest
 from manor.model.ingress.status import IngressFault
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image
+from manor.verwalter.ingress.asset_check import find_unserved
+from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image, list_assets
 
 _RETRY_S: Final = 2.0
 _UPKEEP_S: Final = 3_600.0
@@ -69,6 +71,17 @@ class AssetKeeper:
     @property
     def route(self) -> Route:
         return Route("POST", f"{PATH}/assets", self._respond, "c")
+
+    def find_unserved(self, role: str, virtual_ips: IPv4Network) -> list[UnservedAsset]:
+        """Check the URL path of each service of a role that runs one release. Blocks."""
+        schedule, found = self._schedule, []
+        for name, wanted in _find_wanted(schedule):
+            place = self._images.place(wanted.sandbox) if name.partition("/")[0] == role else None
+            if place is not None and len(wanted.sources) == 1:
+                virtual_ip = str(virtual_ips[schedule.network.services[name].number])
+                routes = [route for route in schedule.routes if route.service == name]
+                found.append(find_unserved(virtual_ip, routes, list_assets(place.image_dir, wanted.sources[0])))
+        return list(filter(None, found))
 
     def want(self, schedule: Schedule) -> None:
         self._schedule = schedule

@@ -5,21 +5,27 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from ipaddress import IPv4Network
+from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.http.message import Request
 from manor.http.routes import Route
 from manor.kernel.timed_wait import wait_at_most
+from manor.lithos.process_config import read_master
+from manor.model.ingress.assets import UnservedAsset
 from manor.model.reports import Reports
 from manor.model.schedule import Envelope
 from manor.verwalter.api.forwarding import Forwarding
+from manor.verwalter.api.scopes import role_in_path
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.assets import AssetKeeper
 from manor.verwalter.images.catch_up import CatchUp
 from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.garbage_collection import GarbageCollector, scheduled_images
-from manor.verwalter.images.peer_client import PeerClient
+from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.routes import DeliveryApi
 from manor.verwalter.images.rsync_daemon import RsyncDaemon
 from manor.verwalter.images.store import ImageStore
@@ -39,6 +45,7 @@ class ImageService:
         fetcher = Fetcher(node, client, store, options)
         self.receiver, self.releases, self.published = store.receiver, store.releases, store.published
         self._store, self._errors = store, node.errors
+        self._lithos_master = Path(options.settings.lithos.master)
         self._api = DeliveryApi(node, reports, client, store, fetcher)
         self._catch_up = CatchUp(node, reports, client, store, fetcher)
         self._collector = GarbageCollector(node, store, deployer, options)
@@ -47,7 +54,12 @@ class ImageService:
         self.assets = AssetKeeper(files.assets, node, client, store)
 
     def routes(self, way: Forwarding) -> tuple[Route, ...]:
-        return *self._api.routes(way), self.assets.route
+        unserved = Route("GET", f"{PATH}/assets/{{role}}", self._find_unserved, "d", blocking=True, scope=role_in_path)
+        return *self._api.routes(way), self.assets.route, unserved
+
+    def _find_unserved(self, request: Request) -> list[UnservedAsset]:
+        virtual_ips = IPv4Network(read_master(self._lithos_master).value.service_addresses)
+        return self.assets.find_unserved(request.parameters["role"], virtual_ips)
 
     def want(self, envelope: Envelope) -> None:
         """Adopt a new schedule."""

@@ -65,7 +65,7 @@ class Prober:
             detector.versions.record(plan.versions.get(service, ""), now)
             if service in self._in_flight:
                 continue
-            if page := detector.silent_page(_root_page(routes[0]), now):
+            if page := detector.silent_page(root_page(routes[0]), now):
                 if awaited is None:
                     awaited = self._scan_if_due(now)
                 if detector.was_just_abandoned(now) or awaited & _upstream_addresses(plan, routes):
@@ -97,8 +97,8 @@ class Prober:
 
     def _start_probe(self, virtual_ip: str, route: Route, page: Page) -> None:
         def probe() -> None:
-            tls_name = page.host if route.scheme == "https" else None
-            result = _send((virtual_ip, route.target), _request(route, page), tls_name)
+            response = send_probe(virtual_ip, route, page)
+            result: _Result = "unanswered" if response is None else "answered" if response else "failed"
             self._results.put((route.service, result))
 
         # If the node is out of threads, the next poll tries again.
@@ -122,7 +122,7 @@ def _path_of(route: Route) -> str:
     return route.options.path if route.options else "/"
 
 
-def _root_page(route: Route) -> Page:
+def root_page(route: Route) -> Page:
     if route.domain is None:
         return Page("http", "localhost", "/")
     return Page("https", route.domain.replace("*", "www"), _path_of(route))
@@ -166,17 +166,18 @@ def _request(route: Route, page: Page) -> bytes:
     return "\r\n".join([*lines, "", ""]).encode()
 
 
-def _send(address: _Address, request: bytes, tls_name: str | None) -> _Result:
+def send_probe(virtual_ip: str, route: Route, page: Page) -> bytes | None:
+    """Request a page and return the start of the response: empty after a failure, None if it is overdue. Blocks."""
+    address = virtual_ip, route.target
     # A client chooses the name, and an invalid one raises ValueError.
     with contextlib.suppress(OSError, ValueError), contextlib.ExitStack() as opened:
         connection = opened.enter_context(socket.create_connection(address, _CONNECT_TIMEOUT_S))
         connection.settimeout(_RESPONSE_TIMEOUT_S)
         try:
-            if tls_name:
-                connection = opened.enter_context(upstream_context().wrap_socket(connection, server_hostname=tls_name))
-            connection.sendall(request)
-            if connection.recv(2**16):
-                return "answered"
+            if route.scheme == "https":
+                connection = opened.enter_context(upstream_context().wrap_socket(connection, server_hostname=page.host))
+            connection.sendall(_request(route, page))
+            return connection.recv(2**16)
         except TimeoutError:
-            return "unanswered"
-    return "failed"
+            return None
+    return b""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.routes import Route
 from manor.model.network.service_map import ReleaseIp, Service
 from manor.model.reports import Instance
 
@@ -26,6 +27,27 @@ def assign_releases(service: Service, numbers: Sequence[int], reports: _Reports)
         ReleaseIp(number=number, entry=entry, addresses=tuple(sorted(_serving_addresses(service, entry, reports))))
         for number, entry in zip(numbers, entries, strict=True)
     )
+
+
+def keep_protection(wanted: Sequence[Route], held: Sequence[Route], services: Mapping[str, Service]) -> list[Route]:
+    """Return the wanted routes, but with the passwords and allow lists of a replaced release that still gets requests.
+
+    The new release may have deleted what they protect, and its 404 would be repeated on the old one.
+    """
+    protected = {(route.service, str(route)) for route in wanted if route.is_protected}
+    owners = {str(route): route.service for route in wanted}
+    kept = {
+        (route.service, str(route)): route
+        for route in held
+        if route.is_protected and route.service in services and _has_replaced_release(services[route.service])
+        if (route.service, str(route)) not in protected and owners.get(str(route), route.service) == route.service
+    }
+    return [*kept.values(), *(route for route in wanted if (route.service, str(route)) not in kept)]
+
+
+def _has_replaced_release(service: Service) -> bool:
+    placed = {entry for backend in service.backends.values() for entry in backend.entries}
+    return any(ip.addresses and ip.entry not in placed for ip in service.release_ips)
 
 
 def _serving_addresses(service: Service, entry: str, reports: _Reports) -> Iterator[str]:

@@ -31,7 +31,7 @@ from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.instance_names import with_instance_names
 from manor.verwalter.scheduler.pauses import with_pause
-from manor.verwalter.scheduler.release_ips import SIDES, assign_releases
+from manor.verwalter.scheduler.release_ips import SIDES, assign_releases, keep_protection
 from manor.volumes.stores import Succession
 
 T = TypeVar("T")
@@ -170,10 +170,10 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
         successions=successions,
         data_requests=data_requests,
     )
-    held = (route for parent in round_input.parents for route in Schedule(parent).routes)
+    held = [route for parent in round_input.parents for route in Schedule(parent).routes]
     wanted = (route for name in services for route in declared[name].routes)
-    active = (route for route in wanted if str(route) not in declared[route.service].standby_routes)
-    routes, refused = grant(active, held, Schedule(data).allowed_domains)
+    active = [route for route in wanted if str(route) not in declared[route.service].standby_routes]
+    routes, refused = grant(keep_protection(active, held, services), held, Schedule(data).allowed_domains)
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
     # An older node would drop all of them for an option that it does not know.
