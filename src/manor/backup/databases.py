@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_script
 from manor.volumes import engines
 from manor.volumes.database_files import find_data_directories

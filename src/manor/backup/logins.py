@@ -19,11 +19,10 @@ from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupSnapshot, Target
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
-from manor.kernel.files import remove_tree
+from manor.kernel.files import closing_fd, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import BadSecret
 from manor.shell import shell_command, shell_script

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.backup.databases import MONGODB, MYSQL, POSTGRES, Server
+from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside, read_inside
 from manor.lithos.databases.running import running_servers as observe_servers
 from manor.lithos.formats.state import Record
-from manor.lithos.instance.own_ids import closing_fd
 
 _INNODB_FILE: Final = re.compile(r"/(ibdata\d+|ib_logfile\d+|#ib_redo\d+|undo_?\d+|[^/]+\.ib[du])\Z")
 LOGS: Final = {POSTGRES: ("pg_wal", "pg_xlog"), MYSQL: ("ib_logfile0", "#innodb_redo"), MONGODB: ("journal",)}

@@ -59,6 +59,14 @@ def _open_unnamed(directory: Path) -> int | None:
     return None
 
 
+@contextlib.contextmanager
+def closing_fd(fd: int) -> Iterator[int]:
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
 def read_whole(path: str | Path) -> bytes:
     """Read a small file with less than half the system calls of `open`, each of which would release the GIL."""
     fd, content = os.open(path, os.O_RDONLY | os.O_CLOEXEC), bytearray()

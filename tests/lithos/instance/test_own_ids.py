@@ -11,11 +11,12 @@ import pytest
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
 from manor.kernel import mounts
+from manor.kernel.files import closing_fd
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import Span
 from manor.lithos.formats.master_config import DEFAULT_ID_POOL
 from manor.lithos.instance import data_volumes
-from manor.lithos.instance.own_ids import allocate_range, closing_fd
+from manor.lithos.instance.own_ids import allocate_range
 from manor.lithos.process_config import encrypt_secret
 from manor.lithos.validation.results import HostPath
 from tests.lithos.machine import BIN, PATIENCE_S, shell

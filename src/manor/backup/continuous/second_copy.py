@@ -21,9 +21,8 @@ from manor.backup.continuous.wal_files import SEGMENT_NAME, opened
 from manor.backup.model import has_passed
 from manor.backup.node import Node, now_ms
 from manor.config.errors import ManorError
-from manor.kernel.files import remove_tree
+from manor.kernel.files import closing_fd, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 from manor.model.wal_copies import CHUNK_BYTES, HEADER_FILE, RELAY_PATH, WalChunk
 
 _HEARTBEAT_S: Final = 30.0

@@ -18,8 +18,7 @@ from manor.backup.continuous.model import Piece
 from manor.backup.continuous.repository import store_piece, store_settings
 from manor.backup.continuous.spool import Spool
 from manor.backup.node import Node
-from manor.kernel.files import remove_tree
-from manor.lithos.instance.own_ids import closing_fd
+from manor.kernel.files import closing_fd, remove_tree
 from manor.model.backup_status import BackupFailure
 
 UPLOAD_EVERY_S: Final = 45.0  # with the time of an upload, that is at least once a minute

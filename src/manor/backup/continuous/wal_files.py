@@ -18,8 +18,8 @@ from pathlib import Path, PurePath
 from typing import Final
 
 from manor.backup.continuous.model import Stream
+from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
 SEGMENT_NAME: Final = re.compile("[0-9A-F]{24}")
 HISTORY_NAME: Final = re.compile(r"[0-9A-F]{8}\.history")

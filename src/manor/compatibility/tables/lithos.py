@@ -11,6 +11,7 @@ CHANGES = Changes(
         "lithos.formats.network_status": "model.network.status",
         "lithos.formats.services": "model.network.service_map",
         "lithos.instance.inside": "lithos.instance.container_exec",
+        "lithos.instance.live_tree": "kernel.live_tree",
         "lithos.instance.logs": "lithos.instance.log_rotation",
         "lithos.instance.network": "lithos.network.bridge",
         "lithos.instance.probes": "lithos.instance.health_checks",

@@ -20,7 +20,7 @@ from manor.compose.local.network import NAME_SERVER, Namespaces, PublishedPort, 
 from manor.compose.local.resolvers import Member, Reach, member_reach
 from manor.compose.local.supervisor import Process, Supervisor
 from manor.compose.local.volumes import delete_unused_files
-from manor.lithos.instance.own_ids import closing_fd
+from manor.kernel.files import closing_fd
 from manor.vagga.run.supervisor import readable
 
 

@@ -34,8 +34,8 @@ from manor.config.program_errors import first_errors
 from manor.container.launch import open_source
 from manor.container.plan import Mount
 from manor.kernel import rooted_paths
+from manor.kernel.files import closing_fd
 from manor.lithos.instance.data_volumes import add_mount_point, give_unused_volume
-from manor.lithos.instance.own_ids import closing_fd
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.id_ranges import Maps
 from manor.vagga.image_store.store import Store

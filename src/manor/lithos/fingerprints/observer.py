@@ -20,7 +20,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
+from manor.kernel.files import closing_fd, write_whole
+from manor.kernel.live_tree import opened_path
 from manor.lithos.databases.running import RunningServer, servers_among
 from manor.lithos.fingerprints.outside import describe_data_use, uses_outside_database
 from manor.lithos.fingerprints.schema import Unobservable
@@ -36,8 +37,6 @@ from manor.lithos.fingerprints.volume_scan import (
     scan_volume,
 )
 from manor.lithos.fingerprints.writers import Processes, WriterLog
-from manor.lithos.instance.live_tree import opened_path
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.stores.usage import one_process_each
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
 from manor.volumes.engines import RABBITMQ, REDIS, SERVERS

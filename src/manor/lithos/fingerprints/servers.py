@@ -9,9 +9,9 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from manor.kernel.files import closing_fd
 from manor.lithos.fingerprints.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, BLOCK_BYTES, MAIN_ENVIRON, request_exec
-from manor.lithos.instance.own_ids import closing_fd
 from manor.shell import shell_command, shell_script
 from manor.shell.statuses import BUSY, NO_SHELL, NOT_EXECUTABLE, UNAVAILABLE
 from manor.volumes.engines import MYSQL, POSTGRES

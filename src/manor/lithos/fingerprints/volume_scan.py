@@ -12,11 +12,11 @@ from typing import Final
 
 import msgspec
 
+from manor.kernel.files import closing_fd
+from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.fingerprints.schema import Unobservable
 from manor.lithos.instance.database_files import is_sqlite_header, looks_like_database
-from manor.lithos.instance.live_tree import opened_file, opened_path
-from manor.lithos.instance.own_ids import closing_fd
 from manor.volumes.engines import Engine, directory_owner, servers_in
 
 SCAN_WITHIN_S: Final = 4.0

@@ -16,14 +16,14 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.delivery.layers import locate
+from manor.kernel.files import closing_fd
+from manor.kernel.live_tree import opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command, ReadScript
 from manor.lithos.databases.servers import Database, databases_started_by, is_shared_and_writable, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import DataVolume, Volume
-from manor.lithos.instance.live_tree import opened_path
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.volumes.disk.unopened import is_unopened, mark_opened
 from manor.volumes.engines import POSTGRES, REDIS, SERVERS, Engine, servers_in

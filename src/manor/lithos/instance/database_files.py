@@ -11,7 +11,7 @@ import posixpath
 import struct
 from typing import Final
 
-from manor.lithos.instance.live_tree import opened_file, opened_path
+from manor.kernel.live_tree import opened_file, opened_path
 from manor.volumes.database_files import SQLITE_HEADER
 from manor.volumes.engines import directory_owner
 

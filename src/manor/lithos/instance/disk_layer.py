@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import mounts
+from manor.kernel.files import closing_fd
 from manor.kernel.loop_devices import BLOCK_BYTES, attached_loop_device
-from manor.lithos.instance.own_ids import closing_fd
 from manor.volumes.disk.volumes_dir import make_volumes_dir
 
 SEARCH_PATH: Final = "/usr/sbin:/sbin:/usr/bin:/bin"

@@ -31,10 +31,10 @@ from manor.delivery.layers import lower_layers, read_layer_file
 from manor.delivery.named_pipes import PIPES_FILE, change_file_type, read_pipes
 from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, read_privileges
 from manor.kernel import mounts, namespaces
-from manor.kernel.files import locked_directory, remove_tree
+from manor.kernel.files import closing_fd, locked_directory, remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
-from manor.lithos.instance.own_ids import bind_source, closing_fd, user_namespace
+from manor.lithos.instance.own_ids import bind_source, user_namespace
 from manor.lithos.instance.shared_inodes import LinkedFile, copy_up, find_linked_files, restore_links
 from manor.lithos.validation.capabilities import INEFFECTIVE
 

@@ -11,9 +11,9 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from manor.kernel.files import closing_fd
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.instance.log_rotation import open_log, write_line
-from manor.lithos.instance.own_ids import closing_fd
 
 SOCKET: Final = "late-log"
 

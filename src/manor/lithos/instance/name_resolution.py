@@ -8,12 +8,11 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from manor.kernel.files import read_whole, write_all
+from manor.kernel.files import closing_fd, read_whole, write_all
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.instance.hostname import hostname_of
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF
 from manor.lithos.network.routing import gateway_address
 from manor.lithos.validation.image import is_regular_in_image

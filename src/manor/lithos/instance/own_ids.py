@@ -11,7 +11,6 @@ import functools
 import os
 import threading
 import zlib
-from collections.abc import Iterator
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from msgspec.structs import replace
 from manor.container.launch import create_user_namespace, open_source
 from manor.container.plan import Source
 from manor.kernel import mounts
+from manor.kernel.files import closing_fd
 from manor.kernel.id_map import IdMap, IdRange, format_map
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.errors import StartRefused
@@ -87,14 +87,6 @@ def _shifted_map(first_id: int, root: int = 0) -> IdMap:
     else:
         parts = [(root, 0, 1), (1, 1, root - 1), (0, root, 1), (root + 1, root + 1, OWN_IDS_COUNT - root - 1)]
     return tuple(IdRange(inside, first_id + offset, count) for inside, offset, count in parts if count)
-
-
-@contextlib.contextmanager
-def closing_fd(fd: int) -> Iterator[int]:
-    try:
-        yield fd
-    finally:
-        os.close(fd)
 
 
 def _open_source(source: Source) -> int:

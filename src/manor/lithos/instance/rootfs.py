@@ -26,7 +26,7 @@ from manor.delivery.layers import LAYER_FILE
 from manor.delivery.named_pipes import PIPES_FILE
 from manor.delivery.privileges import PRIVILEGES_FILE
 from manor.kernel import cgroups, mounts
-from manor.kernel.files import locked_directory
+from manor.kernel.files import closing_fd, locked_directory
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
 from manor.lithos.errors import StartRefused
@@ -45,7 +45,7 @@ from manor.lithos.instance.database_claims import checker_paths
 from manor.lithos.instance.disk_layer import mount_disk_layer
 from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
-from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, closing_fd, user_namespace
+from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, user_namespace
 from manor.lithos.instance.plan import HOSTS, Prepared, device_mounts, volume_mount
 from manor.lithos.log import log
 from manor.lithos.network.hosts_file import COPIED

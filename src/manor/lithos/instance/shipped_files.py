@@ -27,11 +27,10 @@ from typing import Literal
 import msgspec
 
 from manor.kernel.file_systems import sync_file_system
-from manor.kernel.files import remove_tree
+from manor.kernel.files import closing_fd, remove_tree
+from manor.kernel.live_tree import opened_path, walk_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
-from manor.lithos.instance.live_tree import opened_path, walk_tree
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.shipped_marks import ShippedMarks
 
 

@@ -19,7 +19,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Final
 
-from manor.lithos.instance.live_tree import opened_path
+from manor.kernel.live_tree import opened_path
 
 _ATTRIBUTE: Final = "user.manor.shipped"
 _CONTENT_ATTRIBUTE: Final = "user.manor.content"

@@ -23,13 +23,12 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
-from manor.kernel.files import locked_directory, sync_directory, write_whole
+from manor.kernel.files import closing_fd, locked_directory, sync_directory, write_whole
+from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
-from manor.lithos.instance.live_tree import opened_file, opened_path
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree, mark_as_shipped
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.kernel import namespaces, netlink
+from manor.kernel.files import closing_fd
 from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.network import dns
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED
 from manor.lithos.network.resolver import UPSTREAM_TIMEOUT_S

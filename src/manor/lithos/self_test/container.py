@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.kernel.files import remove_tree
+from manor.kernel.files import closing_fd, remove_tree
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import ContainerConfig, DataVolume, Readonly, Statedir
 from manor.lithos.formats.field_types import InstanceName, Span
@@ -24,7 +24,6 @@ from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.data_volumes import NOBODY
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.image_layers import drop_layers
-from manor.lithos.instance.own_ids import closing_fd
 from manor.lithos.instance.start import Request, command_record, kill_leftovers, remove, start
 from manor.lithos.network.links import remove_link
 from manor.lithos.process_config import read_default_sandbox

@@ -7,7 +7,7 @@ import posixpath
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from manor.lithos.instance.live_tree import opened_path
+from manor.kernel.live_tree import opened_path
 from manor.lithos.stores import redis
 from manor.lithos.stores.files import Content, fingerprint_of, list_entries, read_start, read_statuses, subdirectories
 from manor.volumes.engines import FIRST_USER_OID, MYSQL, MYSQL_OWN_SCHEMAS, POSTGRES, SERVERS, Engine, servers_in

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.instance.live_tree import opened_file, opened_path
-from manor.lithos.instance.own_ids import closing_fd
+from manor.kernel.files import closing_fd
+from manor.kernel.live_tree import opened_file, opened_path
 
 _ENTRIES_MAX: Final = 2_000  # read of one directory, which may hold millions of uploads
 

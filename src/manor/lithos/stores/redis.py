@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import inotify, process
-from manor.lithos.instance.live_tree import opened_path
+from manor.kernel.live_tree import opened_path
 from manor.lithos.stores.files import Content, fingerprint_of, list_entries, read_start, read_statuses, subdirectories
 from manor.volumes.engines import REDIS
 

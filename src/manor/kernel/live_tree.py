@@ -9,8 +9,8 @@ import stat
 from collections.abc import Iterator
 from typing import Final
 
+from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.instance.own_ids import closing_fd
 
 _NOT_THERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 
