@@ -16,7 +16,7 @@ from manor.backup.content_check import check_staged, require_used
 from manor.backup.databases import find_servers
 from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
-from manor.backup.protocol import Request
+from manor.backup.protocol import CheckUsed
 from manor.config.errors import ManorError
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
@@ -89,7 +89,7 @@ def test_content_is_checked_on_the_disk_while_its_volume_switches_to_replicated_
     (tmp_path / OWN_VOLUMES_FILE).write_bytes(msgspec.json.encode(own))
 
     def check():
-        return on_node.perform(host, Request(operation="check-used", volume=KEY)).doubt
+        return on_node.perform(host, CheckUsed(volume=KEY)).doubt
 
     assert check() == ""
     create(target.path / "app.db")

@@ -25,9 +25,9 @@ REQUEST = """
 import sys
 from pathlib import Path
 from manor.backup import on_node
-from manor.backup.protocol import Request
+from manor.backup.protocol import BackUp, Drill
 from tests.backup.places import node_at
-on_node.perform(node_at(Path(sys.argv[1])), Request(operation=sys.argv[2], volume="shop/data"))
+on_node.perform(node_at(Path(sys.argv[1])), {"back-up": BackUp, "drill": Drill}[sys.argv[2]]("shop/data"))
 """
 
 

@@ -15,7 +15,7 @@ from manor.backup import data_checks, databases, deferred, dumps, isolated, on_n
 from manor.backup.inside import containers_using
 from manor.backup.load_errors import first_error
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
-from manor.backup.protocol import Request
+from manor.backup.protocol import BackUp
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
@@ -294,7 +294,7 @@ def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, s
     assert (snapshot.method, take.back_up(node, "shop/wal").method) == ("dump", "live")
     with pytest.raises(BackupFailed, match=r"outside this volume|TABLESPACE"):
         restore.stage(node, snapshot, KEY, "transfer")
-    assert "can only be loaded by hand" in on_node.perform(node, Request(operation="back-up", volume=KEY)).doubt
+    assert "can only be loaded by hand" in on_node.perform(node, BackUp(volume=KEY)).doubt
     machine.stop()
     assert take.back_up(node, KEY).method == "live"
 
@@ -307,7 +307,7 @@ def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, s
 def test_postgres_with_its_log_in_another_volume_is_restored_into_one(machine, node, request, log):  # noqa: F811
     database = Database(machine, node, request, POSTGRES.format(options=f"--waldir={log}"), PSQL)
     database.query("insert into t values (1)")
-    response = on_node.perform(node, Request(operation="back-up", volume=KEY))
+    response = on_node.perform(node, BackUp(volume=KEY))
     (snapshot,) = response.snapshots
     assert (snapshot.method, take.back_up(node, "shop/wal").method, response.doubt) == ("dump", "live", "")
     assert not drill_result(node).failed

@@ -10,7 +10,7 @@ import pytest
 
 from manor.backup import daemon, leader_contact, on_node, take
 from manor.backup import node as node_module
-from manor.backup.protocol import Request
+from manor.backup.protocol import Measure, RemoveSnapshot
 from manor.http.client import Client
 from manor.model.backup_status import LATE_AFTER_MS, report_backups
 from manor.provision.clusters import Cluster, Host
@@ -45,8 +45,8 @@ def test_the_backup_of_a_deleted_volume_stays_until_it_is_removed(node):  # noqa
         ("first", 1, 1),
         ("second", 2, 0),
     ]
-    assert on_node.perform(node, Request(operation="measure", volume=KEY, snapshot=full)).space.needed >> 20 == 1
-    on_node.perform(node, Request(operation="remove", snapshot=full))
+    assert on_node.perform(node, Measure(volume=KEY, snapshot=full)).space.needed >> 20 == 1
+    on_node.perform(node, RemoveSnapshot(snapshot=full))
     assert node.restic().snapshots(KEY) == [empty]
 
     write_label(file.parent, Label(id="first", generation=1))

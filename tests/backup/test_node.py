@@ -19,7 +19,7 @@ from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, PublishedPoint
 from manor.backup.pending_swap import is_being_replaced
-from manor.backup.protocol import Request
+from manor.backup.protocol import CheckRepository, ListSnapshots
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
 from manor.lithos.formats.state import Record, RecordStore
@@ -307,7 +307,7 @@ def test_a_repository_that_a_lost_node_has_locked_can_be_enabled_and_restored_fr
     words = ["restic", "--no-cache", "key", "passwd"]  # it waits for its input, with an exclusive lock
     with subprocess.Popen(words, stdin=subprocess.PIPE, env=environment) as run:
         wait_until(lambda: any(tmp_path.glob(f"repository/locks/{'?' * 64}")), "its lock", tolerate=NODE_ERRORS)
-        assert on_node.perform(node, Request(operation="check")).unwritable.cause == "locked"
+        assert on_node.perform(node, CheckRepository()).unwritable.cause == "locked"
         restore.stage(node, snapshot, KEY, "transfer")
         run.kill()
 
@@ -355,7 +355,7 @@ def test_a_restore_point_reaches_the_repository_once_and_is_no_backup(node):
     node.schedule_file.write_bytes(msgspec.json.encode({"data": {"state": {"_cluster": {"volumes": pins}}}}))
     daemon.publish_restore_points(node)
     daemon.publish_restore_points(node)
-    listing = on_node.perform(node, Request(operation="list"))
+    listing = on_node.perform(node, ListSnapshots())
     assert listing.restore_points == [PublishedPoint(volume=KEY, cluster="old", point=point)]
     assert listing.snapshots == []
 

@@ -10,7 +10,7 @@ from manor.backup import on_node, repository_access, restore, take
 from manor.backup.config import BackupConfig
 from manor.backup.model import BackupFailed
 from manor.backup.pending_swap import is_being_replaced
-from manor.backup.protocol import Request
+from manor.backup.protocol import CatchUp, CheckRepository, ListSnapshots
 from manor.model.backup_status import Continuity
 from manor.volumes.disk.volume import Volume
 from tests.backup.bucket import serving_bucket
@@ -41,7 +41,7 @@ def node(bucket, tmp_path, monkeypatch):
 
 
 def check(node):
-    return on_node.perform(node, Request(operation="check"))
+    return on_node.perform(node, CheckRepository())
 
 
 def test_nodes_that_check_at_once_get_no_warning_and_leave_no_lock(node, bucket):
@@ -77,7 +77,7 @@ def test_a_bucket_that_cannot_be_written_is_enabled_and_restored_from(node, buck
     assert response.id and refusal[2] in response.unwritable.text and not response.forbids_deletion
 
     bucket.requests.clear()
-    [snapshot] = on_node.perform(node, Request(operation="list")).snapshots
+    [snapshot] = on_node.perform(node, ListSnapshots()).snapshots
     assert restore.measure(node, snapshot, KEY).needed
     restore.stage(node, snapshot, KEY, "transfer")
     Volume(node.target(KEY).path).activate("transfer")
@@ -107,5 +107,5 @@ def test_the_upload_before_a_restore_gives_up_on_a_full_bucket(node, bucket, mon
     node.update_status(KEY, continuity=Continuity(every_s=300))
     bucket.refusals["PUT"] = FULL[1]
     with pytest.raises(BackupFailed, match="the upload has failed: it has not ended in 3 s"):
-        on_node.perform(node, Request(operation="catch-up", volume="shop"))
+        on_node.perform(node, CatchUp(project="shop"))
     wait_until(lambda: not is_being_replaced(node, KEY), "the volume's lock")

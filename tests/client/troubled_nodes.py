@@ -106,17 +106,17 @@ def add_backups(cluster):
     cluster.drills = 0
 
     def on_node(_node, request):
-        if request.operation in ("back-up", "drill"):
+        if isinstance(request, protocol.BackUp | protocol.Drill):
             cluster.sleep(SLOW_CALL_S)
-        if request.operation == "drill":
+        if isinstance(request, protocol.Drill):
             cluster.drills += 1
             status = {"volumes": {VOLUME: {"since": 1, "drill": {"time": 1, "text": "passed", "failed": False}}}}
             return protocol.Response(status=msgspec.convert(status, NodeBackups))
-        if request.operation in ("back-up", "remove"):
-            cluster.backups = ["new", "0ld"] if request.operation == "back-up" else []
+        if isinstance(request, protocol.BackUp | protocol.RemoveSnapshot):
+            cluster.backups = ["new", "0ld"] if isinstance(request, protocol.BackUp) else []
             cluster.note_change(request)
         fields = {"time": cluster.play.now, "volume": VOLUME, "node": WORKER, "cluster": "c", "method": "files"}
-        ids = () if request.operation == "list-stored" else cluster.backups
+        ids = () if isinstance(request, protocol.ListStored) else cluster.backups
         return protocol.Response(id="c", snapshots=[backups.BackupSnapshot(id=id, **fields) for id in ids])
 
     cluster.scripts["backup"] = on_node

@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import sys
 from functools import partial
-from typing import Final
+from typing import Final, assert_never
 
 import msgspec
-from msgspec.structs import replace
 
-from manor.backup import content_check, drill, dumps, login_trial, methods, restore, stored, take
+from manor.backup import content_check, drill, dumps, login_trial, methods, protocol, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.jobs import Outcome, call_within
@@ -18,9 +17,9 @@ from manor.backup.continuous.later_files import last_change
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
 from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
 from manor.backup.node import Node
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import BackupRequest, Response
 from manor.backup.repository_access import check_access
-from manor.backup.restic import BACKUP_TAG, Restic, backups_among
+from manor.backup.restic import BACKUP_TAG, backups_among
 from manor.backup.restore_points import POINT_TAG, points_among
 from manor.config.errors import ManorError
 from manor.kernel.files import is_output_closed
@@ -32,56 +31,61 @@ from manor.volumes.presence import OutdatedCopy
 _CATCH_UP_WITHIN_S: Final = 180.0
 
 
-def perform(node: Node, request: Request) -> Response:
-    match request.operation:
-        case "init":
-            node.restic(request.repository).run(["init"])
-        case "check":
-            checked = _check(node.restic(request.repository))
-            return replace(checked, is_continuous=True, place=_place(node, request.repository))
-        case "list-stored":
+def perform(node: Node, request: BackupRequest) -> Response:
+    match request:
+        case protocol.InitRepository(repository):
+            node.restic(repository).run(["init"])
+        case protocol.CheckRepository(repository):
+            return _check(node, repository)
+        case protocol.ListStored():
             return Response(snapshots=stored.list_stored(node))
-        case "list" if node.config_file.exists():
-            return _list(node)
-        case "catch-up":
-            return _catch_up(node, request.volume)
-        case "notes":
-            return Response(notes=restore.read_notes(node.target(request.volume)))
-        case "try-logins" if request.trial is not None:
-            return Response(refused=login_trial.try_logins(node.master, request.trial))
-        case "status":
+        case protocol.ListSnapshots():
+            return _list(node) if node.config_file.exists() else Response()
+        case protocol.CatchUp(project):
+            return _catch_up(node, project)
+        case protocol.ReadNotes(key):
+            return Response(notes=restore.read_notes(node.target(key)))
+        case protocol.TryLogins(trial):
+            return Response(refused=login_trial.try_logins(node.master, trial))
+        case protocol.ReadStatus():
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))
-        case "back-up" if not methods.is_excluded(node.target(request.volume)):
-            snapshot = take.back_up(node, request.volume, request.set_id)
-            maintenance.request_base(node, request.volume)
-            doubt = dumps.describe_unloadable(node.target(request.volume)) if snapshot.is_dump else ""
-            if snapshot.method == UNSAFE:
-                doubt = methods.describe_unsafe(node.target(request.volume))
-            return Response(snapshots=[snapshot], doubt=doubt)
-        case "stage" if request.snapshot is not None:
+        case protocol.BackUp(key, set_id):
+            return Response() if methods.is_excluded(node.target(key)) else _back_up(node, key, set_id)
+        case protocol.Stage(key, snapshot, transfer):
             may_defer = request.may_defer and node.config_file.exists()  # or no daemon runs that would load it
             try:
-                restore.stage(node, request.snapshot, request.volume, request.transfer, may_defer=may_defer)
+                restore.stage(node, snapshot, key, transfer, may_defer=may_defer)
             except DumpDeferred:
                 return Response(deferred=True)
-        case "drill":
-            drill.run_drill(node, request.volume, is_abandoned=is_output_closed)
+        case protocol.Drill(key):
+            drill.run_drill(node, key, is_abandoned=is_output_closed)
             return Response(status=read_backup_status(node.status_file))
-        case "measure":
-            return Response(space=restore.measure(node, request.snapshot, request.volume))
-        case "last-change" if request.snapshot is not None:
-            return Response(last_change=last_change(node.restic(), request.snapshot))
-        case "remove" if request.snapshot is not None:
-            _remove(node, request.snapshot)
-        case "check-upload":
-            return Response(doubt=content_check.check_staged(node.target(request.volume)))
-        case "check-used":
-            return Response(doubt=_check_used(node, request.volume))
-        case "mark-restored":
-            node.follow_pin(request.volume, node.pin(request.volume))
-            node.update_status(request.volume, restored=True)
+        case protocol.Measure(snapshot, key):
+            return Response(space=restore.measure(node, snapshot, key))
+        case protocol.FindLastChange(snapshot):
+            return Response(last_change=last_change(node.restic(), snapshot))
+        case protocol.RemoveSnapshot(snapshot):
+            _remove(node, snapshot)
+        case protocol.CheckUpload(key):
+            return Response(doubt=content_check.check_staged(node.target(key)))
+        case protocol.CheckUsed(key):
+            return Response(doubt=_check_used(node, key))
+        case protocol.MarkRestored(key):
+            node.follow_pin(key, node.pin(key))
+            node.update_status(key, restored=True)
+        case _:
+            assert_never(request)
     return Response()
+
+
+def _back_up(node: Node, key: str, set_id: str) -> Response:
+    snapshot = take.back_up(node, key, set_id)
+    maintenance.request_base(node, key)
+    doubt = dumps.describe_unloadable(node.target(key)) if snapshot.is_dump else ""
+    if snapshot.method == UNSAFE:
+        doubt = methods.describe_unsafe(node.target(key))
+    return Response(snapshots=[snapshot], doubt=doubt)
 
 
 def _catch_up(node: Node, project: str) -> Response:
@@ -132,12 +136,18 @@ def _remove(node: Node, snapshot: BackupSnapshot) -> None:
         node.restic().run_unlocking(["forget", "--prune", "--quiet", "--", snapshot.id])
 
 
-def _check(restic: Restic) -> Response:
-    access = check_access(restic)
-    return Response(id=access.repository_id, unwritable=access.unwritable, forbids_deletion=access.forbids_deletion)
+def _check(node: Node, repository: Repository | None) -> Response:
+    access = check_access(node.restic(repository))
+    return Response(
+        id=access.repository_id,
+        unwritable=access.unwritable,
+        forbids_deletion=access.forbids_deletion,
+        is_continuous=True,
+        place=_place(node, repository),
+    )
 
 
-def respond(request: Request) -> Response:
+def respond(request: BackupRequest) -> Response:
     try:
         return perform(Node(), request)
     except (ManorError, OSError) as error:
@@ -146,7 +156,10 @@ def respond(request: Request) -> Response:
 
 def main() -> None:
     """Respond to a request on standard input, for clients that predate `cli/node_calls.py`."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
+    try:
+        request = msgspec.json.decode(sys.stdin.buffer.read(), type=BackupRequest)
+    except msgspec.DecodeError as error:
+        sys.exit(str(error))
     sys.stdout.buffer.write(msgspec.json.encode(respond(request)))
 
 

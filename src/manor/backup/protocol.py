@@ -1,45 +1,114 @@
-"""The messages between `manor backup` and `on_node.py`."""
+"""The messages between `manor backup` and `on_node.py`: a request for each operation, and their response.
+
+Older clients send the fields of all operations, and older nodes give those that are left out a default.
+"""
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, ClassVar
 
 import msgspec
 
 from manor.backup.config import Repository
 from manor.backup.continuous.model import Listing
 from manor.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
+from manor.features import Feature
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.volumes.space import Space
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True):
-    operation: Literal[
-        "init",
-        "check",
-        "list",
-        "list-stored",
-        "status",
-        "back-up",
-        "stage",
-        "mark-restored",
-        "drill",
-        "measure",
-        "remove",
-        "check-upload",
-        "check-used",
-        "catch-up",
-        "notes",
-        "try-logins",
-        "last-change",
-    ]
-    repository: Repository | None = None  # of `init` and `check`
-    volume: str = ""  # of `catch-up`: a project, or all
-    set_id: str = ""  # of `back-up`
+class _Request(msgspec.Struct, frozen=True, tag_field="operation"):
+    needs: ClassVar[Feature] = Feature.BACKUPS
+
+
+class _OnVolume(_Request, frozen=True):
+    volume: Annotated[str, msgspec.Meta(min_length=1)]
+
+
+class InitRepository(_Request, frozen=True, tag="init"):
+    repository: Repository
+
+
+class CheckRepository(_Request, frozen=True, tag="check"):
+    repository: Repository | None = None  # or the configured one
+
+
+class ListSnapshots(_Request, frozen=True, tag="list"):
+    """List the repository; it is empty while backups are disabled."""
+
+
+class ListStored(_Request, frozen=True, tag="list-stored"):
+    """List the files that roles' `backups` keep on this node."""
+
+
+class ReadStatus(_Request, frozen=True, tag="status"):
+    """Return the results of this node's backups and drills."""
+
+
+class BackUp(_OnVolume, frozen=True, tag="back-up"):
+    set_id: str = ""
+
+
+class Stage(_OnVolume, frozen=True, tag="stage"):
+    snapshot: BackupSnapshot
+    transfer: str
+    may_defer: bool = False  # a dump may wait for its service to be deployed
+
+
+class MarkRestored(_OnVolume, frozen=True, tag="mark-restored"):
+    """Record a restore that was made without an operation."""
+
+
+class Drill(_OnVolume, frozen=True, tag="drill"):
+    """Try to restore the volume's newest backup."""
+
+
+class Measure(_Request, frozen=True, tag="measure"):
+    needs = Feature.BACKUP_TOOLS
     snapshot: BackupSnapshot | None = None
-    transfer: str = ""
-    may_defer: bool = False  # of `stage`: a dump may wait for its service to be deployed
-    trial: LoginTrial | None = None
+    volume: str = ""
+
+    def __post_init__(self) -> None:
+        if self.snapshot is None and not self.volume:
+            raise ValueError("`measure` needs a `snapshot` or a `volume`")
+
+
+class RemoveSnapshot(_Request, frozen=True, tag="remove"):
+    needs = Feature.BACKUP_TOOLS
+    snapshot: BackupSnapshot
+
+
+class CheckUpload(_OnVolume, frozen=True, tag="check-upload"):
+    needs = Feature.CONTENT_CHECKS
+
+
+class CheckUsed(_OnVolume, frozen=True, tag="check-used"):
+    needs = Feature.CONTENT_CHECKS
+
+
+class CatchUp(_Request, frozen=True, tag="catch-up"):
+    needs = Feature.CONTINUOUS_BACKUPS
+    project: str = msgspec.field(default="", name="volume")  # or all
+
+
+class ReadNotes(_OnVolume, frozen=True, tag="notes"):
+    needs = Feature.CONTINUOUS_BACKUPS
+
+
+class TryLogins(_Request, frozen=True, tag="try-logins"):
+    needs = Feature.CONTINUOUS_BACKUPS
+    trial: LoginTrial
+
+
+class FindLastChange(_Request, frozen=True, tag="last-change"):
+    needs = Feature.EXACT_RESTORES
+    snapshot: BackupSnapshot
+
+
+BackupRequest = (
+    InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Stage | MarkRestored | Drill
+    | Measure | RemoveSnapshot | CheckUpload | CheckUsed | CatchUp | ReadNotes | TryLogins | FindLastChange
+)  # fmt: skip
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,9 +26,9 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
     match name:
         case "backup":
             from manor.backup import on_node as backups
-            from manor.backup.protocol import Request
+            from manor.backup.protocol import BackupRequest
 
-            return backups.respond(decode(request, type=Request))
+            return backups.respond(decode(request, type=BackupRequest))
         case "configure":
             from manor.provision import on_node
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from manor.backup.protocol import Request
+from manor.backup.protocol import ReadStatus
 from manor.config.errors import ManorError
 from manor.deployment.findings import Finding, Severity
 from manor.volume_operations.access import VolumeAccess
@@ -16,7 +16,7 @@ def check_backups(transfer: VolumeAccess, roles: Iterable[str]) -> Iterator[Find
     """Yield an error if a volume's node takes no backups. Raises ManorError if it cannot be reached as root."""
     excluded = transfer.schedule().excluded_volumes
     for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
-        if not BackupNodes(transfer).call(host, Request(operation="status")).id:
+        if not BackupNodes(transfer).call(host, ReadStatus()).id:
             yield Finding(
                 Severity.ERROR, f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`"
             )

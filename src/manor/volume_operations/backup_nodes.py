@@ -10,10 +10,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.backup import protocol
 from manor.backup.choice.facts import is_selected
 from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
 from manor.backup.model import STORED, BackupFailed, BackupSnapshot
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import BackupRequest, Response
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
@@ -30,7 +31,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.space import Space
 
-_BACKUP: Final[Call[Request, Response]] = Call(
+_BACKUP: Final[Call[BackupRequest, Response]] = Call(
     name="backup",
     response=Response,
     needs=Feature.BACKUPS,
@@ -45,41 +46,31 @@ _FEATURES_BY_AGE: Final = (
     Feature.EXACT_RESTORES,
     Feature.FORKED_REPLAYS,
 )
-_LATER_OPERATIONS: Final = {
-    "measure": Feature.BACKUP_TOOLS,
-    "remove": Feature.BACKUP_TOOLS,
-    "check-upload": Feature.CONTENT_CHECKS,
-    "check-used": Feature.CONTENT_CHECKS,
-    "catch-up": Feature.CONTINUOUS_BACKUPS,
-    "notes": Feature.CONTINUOUS_BACKUPS,
-    "try-logins": Feature.CONTINUOUS_BACKUPS,
-    "last-change": Feature.EXACT_RESTORES,
-}
 _AWAITED: Final = {
-    "init": "the repository",
-    "check": "the repository",
-    "list": "the list of backups",
-    "list-stored": "the list of backups",
-    "back-up": "the backup of {volume}",
-    "drill": "the drill of {volume}",
-    "stage": "the restore of {volume}",
-    "catch-up": "the latest writes of {volume}",
+    protocol.InitRepository: "the repository",
+    protocol.CheckRepository: "the repository",
+    protocol.ListSnapshots: "the list of backups",
+    protocol.ListStored: "the list of backups",
+    protocol.BackUp: "the backup of {0.volume}",
+    protocol.Drill: "the drill of {0.volume}",
+    protocol.Stage: "the restore of {0.volume}",
+    protocol.CatchUp: "the latest writes",
 }
 
 
-def _needed_feature(request: Request) -> Feature:
+def _needed_feature(request: BackupRequest) -> Feature:
     """Return the newest feature that a request needs. A node that has it has the earlier ones too."""
-    needed = [_LATER_OPERATIONS.get(request.operation, Feature.BACKUPS)]
-    if (snapshot := request.snapshot) is not None and snapshot.needs_continuous_backups:
+    needed = [request.needs]
+    if (snapshot := getattr(request, "snapshot", None)) is not None and snapshot.needs_continuous_backups:
         is_forked = snapshot.replay is not None and snapshot.replay.parent is not None
         needed.append(Feature.FORKED_REPLAYS if is_forked else Feature.CONTINUOUS_BACKUPS)
     return max(needed, key=_FEATURES_BY_AGE.index)
 
 
-def call(remote: Remote, request: Request) -> Response:
+def call(remote: Remote, request: BackupRequest) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
     send = dataclasses.replace(_BACKUP, needs=_needed_feature(request))
-    awaited = _AWAITED.get(request.operation, "manor").format(volume=request.volume or "all volumes")
+    awaited = _AWAITED.get(type(request), "manor").format(request)
     with announce_if_slow(Waiting(awaited, [remote.login])):
         response = send(remote, request)
     if response.failure is not None:
@@ -94,7 +85,7 @@ class BackupNodes:
     def inventory(self) -> Inventory:
         return take_inventory(self.transfer.schedule(), self.transfer.agent.get("/v1/nodes", dict[str, NodeInfo]))
 
-    def call(self, node: str, request: Request) -> Response:
+    def call(self, node: str, request: BackupRequest) -> Response:
         return call(self.transfer.remote(node), request)
 
     def nearest(self) -> str:
@@ -102,14 +93,14 @@ class BackupNodes:
         return self.transfer.agent.get("/v1/status", Status).hostname
 
     def list_snapshots(self) -> Response:
-        return self.call(self.nearest(), Request(operation="list"))
+        return self.call(self.nearest(), protocol.ListSnapshots())
 
     def list_stored(self, name: str | None) -> list[BackupSnapshot]:
         """Return the files that roles' `backups` keep on the live nodes, once for each node that has one."""
 
         def list_on(node: str) -> list[BackupSnapshot]:
             try:
-                return self.call(node, Request(operation="list-stored")).snapshots
+                return self.call(node, protocol.ListStored()).snapshots
             except ManorError as error:
                 self.transfer.say(f"warning: the backups on {node} are left out: {error}")
                 return []
@@ -158,7 +149,7 @@ class BackupNodes:
 
         def catch_up_on(node: str) -> list[str]:
             try:
-                return self.call(node, Request(operation="catch-up", volume=project)).current
+                return self.call(node, protocol.CatchUp(project=project)).current
             except NodeTooOld:
                 return []
             except ManorError as error:
@@ -171,9 +162,9 @@ class BackupNodes:
         """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
         try:
             if snapshot.method != STORED or snapshot.node == node:
-                return self.call(node, Request(operation="measure", volume=key, snapshot=snapshot)).space
-            needed = self.call(snapshot.node, Request(operation="measure", snapshot=snapshot)).space.needed
-            space = self.call(node, Request(operation="measure", volume=key)).space
+                return self.call(node, protocol.Measure(volume=key, snapshot=snapshot)).space
+            needed = self.call(snapshot.node, protocol.Measure(snapshot=snapshot)).space.needed
+            space = self.call(node, protocol.Measure(volume=key)).space
         except RemoteFailed:
             if snapshot.needs_continuous_backups:  # an older node would restore it without its WAL
                 raise
@@ -184,10 +175,7 @@ class BackupNodes:
         """Prepare a snapshot on `node` as the next content of the volume `key`."""
         if snapshot.method == STORED and snapshot.node != node:
             self._copy_stored(snapshot, node)
-        request = Request(
-            operation="stage", volume=key, snapshot=snapshot, transfer=self.transfer.id, may_defer=may_defer
-        )
-        return self.call(node, request)
+        return self.call(node, protocol.Stage(key, snapshot, self.transfer.id, may_defer))
 
     def _copy_stored(self, snapshot: BackupSnapshot, node: str) -> None:
         """Through this machine, because nodes have no SSH keys."""
@@ -204,7 +192,7 @@ class BackupNodes:
         """Take a backup of a volume and return it, or None if the volume is excluded."""
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")
-        response = self.call(pin.host, Request(operation="back-up", volume=key, set_id=set_id))
+        response = self.call(pin.host, protocol.BackUp(volume=key, set_id=set_id))
         if response.doubt:
             self.transfer.say(f"warning: {key}: {response.doubt}")
         return next(iter(response.snapshots), None)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 
 from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreStep
 from manor.backup.model import BackupFailed
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import MarkRestored, Response
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.cluster_actions import PinVolume, PinVolumeForDump, RenewVolumeLock
@@ -90,7 +90,7 @@ def restore(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> list[
             access,
             hosts,
             "a restore",
-            lambda key: nodes.call(hosts[key], Request(operation="mark-restored", volume=key)),
+            lambda key: nodes.call(hosts[key], MarkRestored(volume=key)),
         )
     return deferred
 

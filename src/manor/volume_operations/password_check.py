@@ -26,7 +26,7 @@ def check_logins(session: Session, changes: Sequence[Change], options: ChangeOpt
 
 def _try_logins(session: Session, change: Change, service: str, variables: Mapping[str, str]) -> Finding | None:
     from manor.backup.model import LoginTrial
-    from manor.backup.protocol import Request
+    from manor.backup.protocol import TryLogins
     from manor.volume_operations.access import VolumeAccess
     from manor.volume_operations.backup_nodes import BackupNodes
 
@@ -39,7 +39,7 @@ def _try_logins(session: Session, change: Change, service: str, variables: Mappi
         nodes = session.connection.get("/v1/nodes?brief=1", dict[str, NodeInfo])
         node, instances = choose_instances(access.schedule(), state.name, service, nodes, None)
         trial = LoginTrial(sandbox=state.sandbox, instances=instances, variables=variables)
-        refused = BackupNodes(access).call(node, Request(operation="try-logins", trial=trial)).refused
+        refused = BackupNodes(access).call(node, TryLogins(trial=trial)).refused
     except ManorError as error:
         return _doubt(change, service, f"manor cannot try the new ones ({error})")
     if not refused.wanted:

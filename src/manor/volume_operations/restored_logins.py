@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from manor.backup.protocol import Request
+from manor.backup.protocol import ReadNotes
 from manor.config.errors import ManorError
 from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -23,7 +23,7 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
         if step.empty or step.volume in operation.deferred:
             continue
         try:
-            notes = nodes.call(step.target, Request(operation="notes", volume=step.volume)).notes
+            notes = nodes.call(step.target, ReadNotes(volume=step.volume)).notes
         except NodeTooOld:
             continue
         except ManorError as error:

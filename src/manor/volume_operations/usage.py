@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from manor.backup.model import BackupFailed
-from manor.backup.protocol import Request
+from manor.backup.protocol import CheckUpload, CheckUsed
 from manor.config.errors import ManorError
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
@@ -19,7 +19,7 @@ from manor.volumes.operation import Step
 def check_upload(access: VolumeAccess, key: str, node: str) -> str:
     """Return why services probably would not find an upload, or nothing. Raises ManorError if that is certain."""
     try:
-        return BackupNodes(access).call(node, Request(operation="check-upload", volume=key)).doubt
+        return BackupNodes(access).call(node, CheckUpload(volume=key)).doubt
     except NodeTooOld:
         return ""
     except BackupFailed as error:
@@ -39,7 +39,7 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
         if volume is None or volume.node is None:
             continue
         try:
-            doubt = BackupNodes(access).call(volume.node, Request(operation="check-used", volume=step.volume)).doubt
+            doubt = BackupNodes(access).call(volume.node, CheckUsed(volume=step.volume)).doubt
         except NodeTooOld:
             continue
         except BackupFailed as error:

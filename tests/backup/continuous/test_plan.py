@@ -11,7 +11,7 @@ from manor.backup.continuous import moments, retention
 from manor.backup.continuous.model import BASE, Base, Fork, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
 from manor.backup.model import Replay
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import Measure, Response
 from manor.backup.restore_description import describe_step
 from manor.backup.restore_plan import NoBackup
 from manor.backup.restore_records import chosen_backups, restored_releases
@@ -473,7 +473,7 @@ def test_a_moment_before_the_first_base_of_restored_content_uses_the_base_that_i
     assert (after.id, after.replay.parent) == ("t-23.", None)
     assert [span.since // HOUR for span in moments.spans(remaining(listing, 30, 20))] == [5, 21]
 
-    needed = [backup_nodes._needed_feature(Request(operation="measure", snapshot=one)) for one in (before, after)]
+    needed = [backup_nodes._needed_feature(Measure(snapshot=one)) for one in (before, after)]
     assert needed == [Feature.FORKED_REPLAYS, Feature.CONTINUOUS_BACKUPS]
 
 

@@ -11,7 +11,7 @@ from manor.backup import drill, on_node
 from manor.backup.continuous import maintenance, moments
 from manor.backup.continuous.postgres_server import find_server
 from manor.backup.continuous.wal_files import read_control
-from manor.backup.protocol import Request
+from manor.backup.protocol import BackUp
 from manor.kernel import process
 from tests.backup.continuous.streamed import FILL, Streamed, kill_named, problems
 from tests.backup.test_dumps import POSTGRES
@@ -104,7 +104,7 @@ def test_a_manual_backup_starts_a_base_and_a_drill_sets_the_logins(machine, node
     database = Streamed(machine, node, request, settings="-c synchronous_standby_names=absent", variables=variables)
     database.start_service()
     database.wait_until_covered()
-    on_node.perform(node, Request(operation="back-up", volume=KEY))
+    on_node.perform(node, BackUp(volume=KEY))
 
     def bases():
         return (listing := database.listing()).bases_of(listing.pieces)

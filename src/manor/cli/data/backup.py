@@ -8,7 +8,7 @@ from functools import partial
 
 from manor.backup.choice.facts import is_selected
 from manor.backup.history import UnclearChoice
-from manor.backup.protocol import Request
+from manor.backup.protocol import Drill
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.data.backup_restore import parse_time, restore
@@ -74,7 +74,7 @@ def _drill(context: Context) -> int:
             print(f"{key}: excluded")
             continue
         try:
-            drill = nodes.call(pin.host, Request(operation="drill", volume=key)).status.volumes[key].drill
+            drill = nodes.call(pin.host, Drill(volume=key)).status.volumes[key].drill
             assert drill is not None
             if drill.failed:
                 raise ManorError(drill.text)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import OFF_SITE, BackupFailed
-from manor.backup.protocol import Request
+from manor.backup.protocol import CatchUp, CheckRepository, InitRepository
 from manor.cli.runner import Context, Parser
 from manor.client import changes
 from manor.client.tables import span_ms
@@ -116,7 +116,7 @@ def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository,
     """Open the repository, and also return whether it had to be created."""
     candidate = replace(repository, key=repository.key or secrets.token_hex(24))
     try:
-        call(remote, Request(operation="check", repository=candidate))
+        call(remote, CheckRepository(repository=candidate))
     except BackupFailed as error:
         if error.cause == "wrong_key" and not repository.key:
             raise ManorError("this repository exists already; pass its recovery key with --key-file") from error
@@ -124,7 +124,7 @@ def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository,
             return _open_or_create(remote, replace(repository, key=pasted[1]))
         if error.cause != "missing":
             raise
-        call(remote, Request(operation="init", repository=candidate))
+        call(remote, InitRepository(repository=candidate))
         repeat = "repeat the command" if repository.key else "repeat the command with the recovery key in a --key-file"
         changes.made(_SUBJECT, f"the repository was created, but no backup goes there yet; {repeat}")
         print(f"created the repository {repository.location}")
@@ -146,7 +146,7 @@ def enable(context: Context) -> None:
     in_parallel(lambda remote: install_restic(remote, context.display), remotes)
     repository, is_new = _open_or_create(remotes[0], repository)
     try:
-        found = in_parallel(lambda remote: call(remote, Request(operation="check", repository=repository)), remotes)
+        found = in_parallel(lambda remote: call(remote, CheckRepository(repository=repository)), remotes)
     except BackupFailed as error:
         raise ManorError(f"{error}; every node must reach the same repository, so backups are unchanged") from error
     if len({response.id for response in found}) > 1:
@@ -217,7 +217,7 @@ def disable(context: Context) -> None:
 def _upload_latest_writes(context: Context, login: str) -> None:
     """Have a node complete its continuous backups. A failure only warns, since it may be why they are disabled."""
     try:
-        call(context.cluster.remote(login), Request(operation="catch-up"))
+        call(context.cluster.remote(login), CatchUp())
     except ManorError as error:
         context.warn(f"the repository may lack the latest writes: {error}")
 

@@ -16,7 +16,7 @@ from manor.backup.config import NOT_ENABLED
 from manor.backup.continuous import moments
 from manor.backup.history import THIS_CLUSTER, format_time, short_id
 from manor.backup.model import STORED, BackupSnapshot
-from manor.backup.protocol import Request
+from manor.backup.protocol import ReadStatus, RemoveSnapshot
 from manor.cli.confirmation import confirm
 from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context
@@ -152,7 +152,7 @@ def _fetch_statuses(context: Context, nodes: BackupNodes, name: str | None) -> d
         context.warn(f"the results of {node}, such as its drills, are missing: it is dead")
     for node in sorted(inventory.live_nodes.intersection(homes.values())):
         try:
-            statuses = nodes.call(node, Request(operation="status")).status.volumes
+            statuses = nodes.call(node, ReadStatus()).status.volumes
         except ManorError as error:
             context.warn(f"the results of {node} are missing: {error}")
         else:
@@ -192,5 +192,5 @@ def remove_backups(context: Context, nodes: BackupNodes) -> None:
     for snapshot in doomed:
         node = snapshot.node if snapshot.method == STORED else nodes.nearest()
         with changes.attempt(snapshot.id, f"the backup {short_id(snapshot)} of {snapshot.volume} is deleted"):
-            nodes.call(node, Request(operation="remove", snapshot=snapshot))
+            nodes.call(node, RemoveSnapshot(snapshot=snapshot))
     print("deleted")

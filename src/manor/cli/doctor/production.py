@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.backup.protocol import Request, Response
+from manor.backup.protocol import ReadStatus, Response
 from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.nodes.alerts import NO_RECEIVERS
 from manor.config.errors import ManorError
@@ -42,7 +42,7 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
         yield Finding("backups", Verdict.WARNING, f"none of {', '.join(unpinned)}; {remedy}")
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
-            response = nodes.call(node, Request(operation="status"))
+            response = nodes.call(node, ReadStatus())
         except ManorError as error:
             yield Finding(f"{node}: off-site", Verdict.WARNING, f"unknown: {error}")
         else:

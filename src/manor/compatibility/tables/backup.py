@@ -30,6 +30,7 @@ CHANGES = Changes(
         "backup.model:excluded_volumes": "compatibility.retired.schedule_readers:excluded_volumes",
         "backup.paused_copy:SQLITE_HEADER": "volumes.database_files:SQLITE_HEADER",
         "backup.redis:PROGRAMS": "compatibility.retired.unused.backup:PROGRAMS",
+        "backup.protocol:Request": "compatibility.retired.backup_request:Request",
         "backup.restore:SWAP_WITHIN_S": "backup.pending_swap:SWAP_WITHIN_S",
         "backup.restore:is_being_replaced": "backup.pending_swap:is_being_replaced",
         "backup.restore_plan:chosen_backups": "backup.restore_records:chosen_backups",
@@ -42,6 +43,8 @@ CHANGES = Changes(
         "backup.model:Target.declared": "compatibility.retired.schedule_readers:declared",
     },
     forms={
+        "backup.on_node:perform": {"request": "compatibility.retired.backup_request:as_request"},
+        "backup.on_node:respond": {"request": "compatibility.retired.backup_request:as_request"},
         "backup.model:Target": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
 )

@@ -16,6 +16,10 @@ CHANGES = Changes(
         "volume_operations.remove:run_removal": "compatibility.retired.unused.volume_operations:run_removal",
     },
     forms={
+        "volume_operations.backup_nodes:call": {"request": "compatibility.retired.backup_request:as_request"},
+        "volume_operations.backup_nodes:BackupNodes.call": {
+            "request": "compatibility.retired.backup_request:as_request"
+        },
         "volume_operations.usage:check_mounted": {"schedule": "compatibility.retired.schedule_readers:as_schedule"},
     },
     members={
