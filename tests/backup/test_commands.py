@@ -44,7 +44,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     def lacking():
         for key, newest in report_backups(NodeBackups(volumes=node.statuses()), keys).newest.items():  # as the leader
             inventory.volumes[key].protection = protection_of(VolumePin(host="a", ts=1, off_site=newest), {"a"})
-        return [finding.text.partition(";")[0] for finding in _check_volumes(cluster) if "none of" in finding.text]
+        return [finding.message for finding in _check_volumes(cluster) if "none of" in finding.message]
 
     assert lacking() == ["none of blog/data, shop/data"]
     assert backup._drill(context) == 1
@@ -53,7 +53,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     back_up_roles(transfer, ["shop"])
     assert lines == ["shop/cache: excluded", f"{KEY}: saved as {node.status(KEY).snapshot[:8]} (method: live)"]
     assert lacking() == ["none of blog/data"]
-    assert next(_check_volumes(cluster)).text.endswith("; run `manor backup now`")
+    assert next(_check_volumes(cluster)).remedy == "run `manor backup now`"
 
     configure(node, "old", key="wrong")
     with pytest.raises(ManorError, match=f"nothing was deployed, because the backup of {KEY} failed"):
@@ -62,7 +62,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     node.config_file.unlink()
     inventory.volumes["logs/spool"] = VolumeInfo("logs/spool", copies=["a"], users=["logs/agent"])
     assert lacking() == ["none of logs/spool", "none of blog/data"]
-    assert "`manor backup enable REPOSITORY`" in list(_check_volumes(cluster))[-1].text
+    assert "`manor backup enable REPOSITORY`" in list(_check_volumes(cluster))[-1].remedy
 
 
 def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):

@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli import doctor
-from manor.cli.doctor import machine, resource_limits
+from manor.cli.doctor import cluster, machine, resource_limits
 from manor.cli.doctor.machine import cluster_key
+from manor.findings import Severity
 from manor.kernel import cgroups
 
 
@@ -35,8 +36,8 @@ def test_an_old_bubblewrap_is_reported_with_the_options_it_lacks(tmp_path, monke
     bwrap.chmod(0o755)
     monkeypatch.setattr("manor.container.launch.BWRAP", str(bwrap))
     finding = next(machine.launcher())
-    assert finding.verdict.value == "lacking"
-    assert "lacks --bind-fd, --ro-bind-fd;" in finding.text
+    assert finding.severity is Severity.ERROR
+    assert "lacks --bind-fd, --ro-bind-fd;" in finding.message
 
 
 def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeypatch):
@@ -47,13 +48,25 @@ def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeyp
     monkeypatch.setattr(cgroups, "layout", lambda: layout)
     monkeypatch.setattr(resource_limits, "MASTER_CONFIG", tmp_path / "master.yaml")
     (finding,) = resource_limits.check_cgroups()
-    assert finding.verdict.value == "warning"
-    assert finding.text == "cpu limits have no effect: not enabled in apps.slice; set CPUWeight=100 in lithos.service"
+    assert finding.severity is Severity.WARNING
+    assert finding.message == "cpu limits have no effect: not enabled in apps.slice"
+    assert finding.remedy == "set CPUWeight=100 in lithos.service"
 
 
 def test_only_a_node_needs_a_cluster_key(tmp_path, monkeypatch):
     monkeypatch.setattr("manor.trust.keys.CLUSTER_KEY_FILE", tmp_path / "cluster.key")
     monkeypatch.setattr("manor.cli.doctor.machine.DEFAULT_MASTER_CONFIG", tmp_path / "master.yaml")
-    assert [finding.verdict.name for finding in cluster_key()] == ["GOOD"]
+    assert [finding.severity.name for finding in cluster_key()] == ["PASSED"]
     (tmp_path / "master.yaml").touch()
-    assert [finding.verdict.name for finding in cluster_key()] == ["WARNING"]
+    assert [finding.severity.name for finding in cluster_key()] == ["WARNING"]
+
+
+@pytest.mark.parametrize(
+    "fields", [{}, {"severity": "error", "message": "5.6", "remedy": "upgrade"}], ids=["older node", "current node"]
+)
+def test_the_findings_of_a_node_keep_their_verdict_and_remedy(fields):
+    rows = [{"what": "kernel", "verdict": "lacking", "text": "5.6; upgrade"} | fields]
+    rows.append({"what": "ssh", "verdict": "ok", "text": "/usr/bin/ssh"})
+    (finding,) = cluster._remote_findings(SimpleNamespace(login="a", run=lambda *_: json.dumps(rows)))
+    assert (finding.severity, str(finding)) == (Severity.ERROR, "a: kernel: 5.6; upgrade")
+    assert finding.remedy == fields.get("remedy", "")

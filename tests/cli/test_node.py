@@ -141,7 +141,7 @@ def test_a_script_needs_yes_only_where_data_may_be_lost(removal, capsys, cluster
 def test_doctor_states_the_limits_of_a_small_cluster(tmp_path, count, text):
     hosts = tuple(Host(login=f"n{number}", name=f"n{number}", address=f"10.0.0.{number}") for number in range(count))
     findings = list(check_size(Cluster("c", tmp_path, ClusterFile(hosts=hosts)), []))
-    assert [text in finding.text for finding in findings] == ([True] if text else [])
+    assert [text in str(finding) for finding in findings] == ([True] if text else [])
 
 
 def test_a_node_that_was_just_forgotten_is_not_asked_for_its_volume():

@@ -34,6 +34,7 @@ HARMLESS = {
     "it goes to RoleRound, which converts it": """
         role_without_nodes(releases) forecast_role(release) forecast_update(releases)
     """,
+    "its old name is an alias of the same class": "sandbox_problems",
     "it admits more values": "RenderRequest.kind Request.operation StickyCookie.max_age",
 }
 

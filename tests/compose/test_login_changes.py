@@ -6,13 +6,13 @@ from msgspec.structs import replace
 from manor.client.connection import Connection
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
-from manor.deployment.findings import Severity
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.session import Session
 from manor.deployment.state import ProjectState
+from manor.findings import Severity
 from manor.volume_operations.password_check import check_logins
 from tests.compose.unbuilt_release import release_with, with_databases
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.release import DeployFailed
+from manor.findings import Finding, Severity
 
 HAZARD = Finding(Severity.HAZARD, "data is left behind")
 

@@ -14,11 +14,11 @@ from manor.deployment.assemble import native_project, provenance
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.execute import upload
 from manor.deployment.execute.scaling import send_counts
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.plan import planner
 from manor.deployment.plan.requests import describe_restore
 from manor.deployment.plan.steps import Order, Wanted
 from manor.deployment.state import ProjectState
+from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.steps.image_config import image_volume_name

@@ -76,7 +76,7 @@ def test_each_item_is_a_finding_and_each_finding_an_item(site):
     cluster = Cluster.open("default")
     findings = checks.check_cluster(cluster, cluster.file.hosts)
     items = re.findall(r"(?m)^\| `(.+?)` \|", PAGE)
-    assert sorted(finding.what.removeprefix("node1: ") for finding in findings) == sorted(items)
+    assert sorted(finding.at.removeprefix("node1: ") for finding in findings) == sorted(items)
 
 
 def test_the_page_shows_real_output_and_warnings_exit_with_0(site, capsys):

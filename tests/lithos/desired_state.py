@@ -10,7 +10,7 @@ from manor.lithos.formats.field_types import InstanceName, Span
 from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import resolve_instance
-from manor.lithos.validation.results import DesiredState, Finding, Instance
+from manor.lithos.validation.results import ConfigIssue, DesiredState, Instance
 
 IMAGE = Path("/images/first")
 
@@ -39,7 +39,7 @@ def settled(
     of: ProcessEntry | None = None,
     sandbox: SandboxConfig | None = None,
     **options: Any,
-) -> tuple[Instance | None, list[Finding]]:
+) -> tuple[Instance | None, list[ConfigIssue]]:
     return resolve_instance(InstanceName.parse(name), of or entry(), sandbox or limits(), container(**options), IMAGE)
 
 
@@ -49,7 +49,7 @@ def instance(name: str = "shop/web.0", *, of: ProcessEntry | None = None, **opti
     return made
 
 
-def errors(findings: list[Finding]) -> list[str]:
+def errors(findings: list[ConfigIssue]) -> list[str]:
     return [finding.text for finding in findings if not finding.warning]
 
 

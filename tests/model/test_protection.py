@@ -13,7 +13,7 @@ from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import describe_disk_loss
 from manor.model.views.volumes import take_inventory
 from manor.model.volume_wait import VolumeWait
-from manor.volume_operations.premises import check_copy_stale
+from manor.volume_operations.premise_checks import check_copy_stale
 
 KEY = "shop/data"
 GROWING = {"continuous": {"spans": [{"since": 200}], "is_wal": True}}
@@ -52,7 +52,7 @@ def doctor_says(monkeypatch, schedule, nodes):
     monkeypatch.setattr(production.VolumeAccess, "schedule", lambda _: schedule)
     monkeypatch.setattr(production.BackupNodes, "inventory", lambda _: take_inventory(schedule, nodes))
     monkeypatch.setattr(production.BackupNodes, "call", lambda *_: response)
-    return next(production._check_volumes(SimpleNamespace(any_agent=lambda: None))).text
+    return next(production._check_volumes(SimpleNamespace(any_agent=lambda: None))).message
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_status_and_the_removal_of_the_last_copy_agree_once_the_node_is_dead(cas
     volume.copies = ["b"]
     evidence = SimpleNamespace(node="b", copy_of=lambda _: None, pins=schedule.pins)
     (finding,) = check_copy_stale(evidence, volume, None)
-    assert (finding.refusal is None) == may_delete
+    assert finding.is_failure != may_delete
 
 
 @pytest.mark.parametrize("case", ["stored on its node", "local snapshot", "local span"])

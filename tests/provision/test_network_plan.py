@@ -163,9 +163,9 @@ def test_a_changed_address_is_reported_and_replaced(servers):
     cluster, before = servers.cluster, PUBLIC | {"b": "203.0.113.9"}
     cluster.file.hosts = tuple(Host(login=name, name=name, address=address) for name, address in before.items())
     (lost,) = lost_addresses(cluster, servers.facts()).values()
-    assert lost.text == "has 203.0.113.2, but no longer its cluster address 203.0.113.9; run `manor setup`"
+    assert str(lost) == "b: address: has 203.0.113.2, but no longer its cluster address 203.0.113.9; run `manor setup`"
     assert servers.plan(survey=members(before, available=False)) == NetworkPlan(addresses=PUBLIC)
-    assert "manor setup --encrypt" in next(check_encryption(cluster, ())).text
+    assert "manor setup --encrypt" in next(check_encryption(cluster, ())).message
 
     peers = {
         name: WireguardPeer(address=PRIVATE[name], public_key="", endpoint=f"{before[name]}:51821") for name in "ab"
@@ -176,4 +176,4 @@ def test_a_changed_address_is_reported_and_replaced(servers):
     cluster.file.wireguard_network = "10.0.0.0/24"
     assert servers.plan(survey=members(PRIVATE)) == NetworkPlan(endpoints={"b": PUBLIC["b"]})
     assert not list(check_encryption(cluster, ()))
-    assert [finding.what for finding in stale_endpoints(cluster, servers.facts())] == ["b: address"]
+    assert [finding.at for finding in stale_endpoints(cluster, servers.facts())] == ["b: address"]

@@ -15,11 +15,11 @@ import pytest
 
 from manor.cli.data import backup_restore, volumes
 from manor.cli.data.fencing import confirm_and_fence
-from manor.cli.findings import report_findings
 from manor.cli.nodes import removal
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
+from manor.findings import report_findings
 from manor.model.actions import ActionResult
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo

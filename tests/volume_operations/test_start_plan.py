@@ -74,7 +74,9 @@ def booted():
 
 def reason(plan, instance):
     return next(
-        finding.text for finding in plan.findings if finding.text.startswith(f"{name_instance(instance)} is left out")
+        finding.message
+        for finding in plan.findings
+        if finding.message.startswith(f"{name_instance(instance)} is left out")
     )
 
 
@@ -117,8 +119,8 @@ def test_the_copy_of_a_deleted_volume_is_fenced(booted):
 
 
 def test_an_older_node_is_refused_if_no_fence_can_keep_an_instance_down(booted):
-    (refusal,) = [finding for finding in booted.plan(is_older=True).findings if finding.refusal]
-    assert "shop/files.0" in refusal.text and "`manor setup`" in refusal.refusal
+    (refusal,) = [finding for finding in booted.plan(is_older=True).findings if finding.is_failure]
+    assert "shop/files.0" in refusal.message and "`manor setup`" in refusal.remedy
 
 
 def test_without_any_knowledge_everything_starts(booted):

@@ -37,7 +37,7 @@ from manor.config.errors import ConfigError, Position, Problem
 from manor.config.loader import load
 from manor.delivery.project_section import ProjectSection
 from manor.lithos.formats.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig
-from manor.lithos.validation.results import AnonymousVolume, Finding
+from manor.lithos.validation.results import AnonymousVolume, ConfigIssue
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import CONTAINER_FORMAT
@@ -189,7 +189,7 @@ def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
     return project.at("services", *path[1:2], *_source_key(path[2:]))
 
 
-def explain_finding(project: Project, process: str, finding: Finding) -> str:
+def explain_finding(project: Project, process: str, finding: ConfigIssue) -> str:
     """Restate what lithos says about a generated config, at the Compose key that it comes from."""
     name = process if process in project.spec.services else process.removesuffix("-before-deploy")
     text = finding.text

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
 from manor.config.prompt import BEFORE_QUESTION
+from manor.findings import FindingLine
 
 PERCENT_STEP: Final = 25  # smaller changes are not printed to a pipe
 
@@ -67,7 +68,7 @@ class JsonDisplay:
     """One JSON object per line, for scripts."""
 
     def say(self, text: str) -> None:
-        self._print({"event": "message", "text": text})
+        self._print({"event": "message", "text": text} | (text.fields if isinstance(text, FindingLine) else {}))
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         record: dict[str, Any] = {"event": "node", "node": name, "state": state}

@@ -15,7 +15,7 @@ from manor.client.wait import to_stderr
 from manor.deployment.execute.executor import execute_plans
 from manor.deployment.execute.silent_nodes import require_managed_nodes, warn_of_silent_nodes
 from manor.deployment.execute.verifier import report_unverified, verify_goals
-from manor.deployment.findings import Finding, Review
+from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change, make_plans
 from manor.deployment.plan.review import present_plans
@@ -24,6 +24,7 @@ from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.deployment.state import ProjectState
+from manor.findings import Finding
 from manor.http.client import Client, ClientError
 
 

@@ -12,13 +12,14 @@ from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.provenance import Provenance, check_provenance, check_uncommitted, record_origin
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import deliver_releases, execute_plans
-from manor.deployment.findings import Finding, Review
+from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
+from manor.findings import Finding
 
 Compiled = TypeVar("Compiled")
 

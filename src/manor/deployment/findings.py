@@ -1,4 +1,4 @@
-"""What the checks of a change find, and the one place that prints it, asks about it or refuses it.
+"""Decide whether a change goes on after what its checks have found: print it, ask about it or refuse it.
 
 A check is a generator from facts to findings. `Review` takes them one by one, so a notice appears at once, and an error
 stops the check. A user at a terminal gets one question about all hazards, below the plan. A script cannot respond, so
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Callable, Iterable
-from enum import Enum, auto
 from typing import Self
 
 from msgspec import Struct
@@ -18,29 +17,7 @@ from msgspec import Struct
 from manor.config.prompt import is_attended, is_confirmed
 from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
-
-
-class Severity(Enum):
-    NOTICE = auto()
-    WARNING = auto()
-    # A warning of the Compose compiler. It goes to standard error, like the compiler's errors.
-    DIAGNOSTIC = auto()
-    # A likely mistake, which the user may accept.
-    HAZARD = auto()
-    ERROR = auto()
-
-
-class Finding(Struct, frozen=True):
-    """A result of a check. `at` is the project or the position in a file that its line begins with, if any."""
-
-    severity: Severity
-    message: str
-    at: object = None
-
-    def __str__(self) -> str:
-        place = "" if self.at is None else f"{self.at}: "
-        label = "warning: " if self.severity in (Severity.WARNING, Severity.HAZARD) else ""
-        return f"{place}{label}{self.message}"
+from manor.findings import Finding, Severity, line_of
 
 
 class Review(Struct):
@@ -67,13 +44,13 @@ class Review(Struct):
         """Act on findings, but keep the hazards for `confirm`."""
         for finding in findings:
             match finding.severity:
-                case Severity.NOTICE | Severity.WARNING:
-                    self.say(str(finding))
+                case Severity.PASSED | Severity.NOTICE | Severity.WARNING:
+                    self.say(line_of(finding))
                 case Severity.DIAGNOSTIC:
                     print(finding, file=sys.stderr)
                 case Severity.HAZARD:
                     self.unconfirmed.append(finding)
-                case Severity.ERROR:
+                case Severity.ERROR | Severity.CRITICAL:
                     raise DeployFailed(str(finding)) from None
 
     def confirm(self, *, may_ask: bool = True) -> None:
@@ -82,7 +59,7 @@ class Review(Struct):
         if not hazards:
             return
         for hazard in hazards:
-            self.say(str(hazard))
+            self.say(line_of(hazard))
         verb = "deploy" if self.is_deployment else "continue"
         refusal = "nothing was deployed" if self.is_deployment else "nothing was changed"
         if self.strict:

@@ -27,7 +27,7 @@ from manor.config.errors import visible
 from manor.config.program_errors import last_errors
 from manor.delivery.progress import Display
 from manor.http.client import ClientError
-from manor.lithos.self_test.protocol import Check, Describe, Finding, Outcome, Probe, Request, Result, Start, View
+from manor.lithos.self_test.protocol import Check, CheckResult, Describe, Outcome, Probe, Request, Result, Start, View
 from manor.model.names import name_nodes
 from manor.model.network.allocation import routable_ipv4
 from manor.model.responses import NodeInfo
@@ -50,7 +50,7 @@ def prove_nodes(cluster: Cluster, hosts: Sequence[Host], display: Display) -> No
     """Test these members, and show the warnings and what was skipped. Raises SetupFailed with every failure."""
     for host in hosts:
         display.node(host.login, "testing")
-    nodes_with: dict[Finding, list[str]] = defaultdict(list)
+    nodes_with: dict[CheckResult, list[str]] = defaultdict(list)
     for name, findings in run_self_test(cluster, hosts).items():
         for finding in findings:
             nodes_with[finding].append(name)
@@ -65,13 +65,13 @@ def prove_nodes(cluster: Cluster, hosts: Sequence[Host], display: Display) -> No
         raise SetupFailed("\n".join([*failures, f"`manor doctor --cluster {cluster.name}` repeats this self-test"]))
 
 
-def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[Finding]]:
+def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[CheckResult]]:
     """Return what did not pass, by node name. That includes other members, which join a few nodes as peers."""
     peers, findings = _choose_peers(cluster, hosts)
     everybody = {host.name: host for host in (*hosts, *peers)}
     words = shlex.join(["sh", "-c", shell_script("self_test")])
 
-    def test(group: Sequence[str]) -> dict[str, list[Finding]]:
+    def test(group: Sequence[str]) -> dict[str, list[CheckResult]]:
         commands = {name: cluster.remote(everybody[name].login).command(words) for name in group}
         addresses = {name: routable_ipv4(everybody[name].address) for name in group}
         return run_group(
@@ -87,7 +87,7 @@ def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[Fin
     return findings
 
 
-def _choose_peers(cluster: Cluster, hosts: Sequence[Host]) -> tuple[list[Host], dict[str, list[Finding]]]:
+def _choose_peers(cluster: Cluster, hosts: Sequence[Host]) -> tuple[list[Host], dict[str, list[CheckResult]]]:
     tested = {host.name for host in hosts}
     others = [host for host in cluster.file.hosts if host.address and host.name not in tested]
     if not others or not 0 < len(hosts) < NODES_LEAST:
@@ -100,8 +100,8 @@ def _choose_peers(cluster: Cluster, hosts: Sequence[Host]) -> tuple[list[Host], 
     return peers, {name: [_skipped("not tested as a peer: it is dead")] for name in down}
 
 
-def _skipped(text: str) -> Finding:
-    return Finding(Check.NETWORK, Outcome.SKIPPED, text)
+def _skipped(text: str) -> CheckResult:
+    return CheckResult(Check.NETWORK, Outcome.SKIPPED, text)
 
 
 def run_group(
@@ -109,7 +109,7 @@ def run_group(
     addresses: Mapping[str, str | None],
     only_peers: Iterable[str] = (),
     has_leader: Callable[[], bool] = lambda: False,
-) -> dict[str, list[Finding]]:
+) -> dict[str, list[CheckResult]]:
     """Test nodes against each other. `commands` run `lithos_cmd --self-test` on each.
 
     A deployment can change the service map under the test, so a failure in that case is tried again.
@@ -159,7 +159,7 @@ class _Group:
         only_peers: set[str],
         has_leader: Callable[[], bool],
     ) -> None:
-        self.findings: dict[str, list[Finding]] = {name: [] for name in commands if name not in only_peers}
+        self.findings: dict[str, list[CheckResult]] = {name: [] for name in commands if name not in only_peers}
         self._addresses = addresses
         self._only_peers = only_peers
         self._has_leader = has_leader
@@ -171,7 +171,9 @@ class _Group:
         for name, connection in self._connections.items():
             status, error = connection.wait()
             if status != 0:
-                self._note(name, Finding(Check.CONTAINER, Outcome.WARNING, f"the self-test did not clean up: {error}"))
+                self._note(
+                    name, CheckResult(Check.CONTAINER, Outcome.WARNING, f"the self-test did not clean up: {error}")
+                )
 
     def run(self) -> bool:
         """Return whether the findings are conclusive."""
@@ -219,7 +221,7 @@ class _Group:
                 f"their service maps do not agree that it is up at {address}" if address else "it has no IPv4 address"
             )
             outcome = Outcome.FAILED if address and self._has_leader() else Outcome.WARNING  # a leader updates maps
-            self._note(name, Finding(Check.NETWORK, outcome, f"not tested against other nodes: {reason}"))
+            self._note(name, CheckResult(Check.NETWORK, outcome, f"not tested against other nodes: {reason}"))
         members = together if name in together else [name]
         services = plan_services({member: views[member] for member in members}, self._addresses)
         return Start(msgspec.structs.replace(services, node=name))
@@ -240,13 +242,13 @@ class _Group:
                 status, error = self._connections.pop(name).wait()
                 if status == TOO_OLD:
                     self._note(
-                        name, Finding(Check.CONTAINER, Outcome.SKIPPED, "its manor is too old for the self-test")
+                        name, CheckResult(Check.CONTAINER, Outcome.SKIPPED, "its manor is too old for the self-test")
                     )
                 else:
-                    self._note(name, Finding(Check.CONTAINER, Outcome.FAILED, f"the self-test stopped: {error}"))
+                    self._note(name, CheckResult(Check.CONTAINER, Outcome.FAILED, f"the self-test stopped: {error}"))
         return responses
 
-    def _note(self, name: str, *findings: Finding) -> None:
+    def _note(self, name: str, *findings: CheckResult) -> None:
         """Record a node's findings.
 
         A mere peer's own faults say nothing about the tested nodes, unlike its failure to reach one of them.

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from manor.backup.protocol import ReadStatus
 from manor.config.errors import ManorError
-from manor.deployment.findings import Finding, Severity
+from manor.findings import Finding, Severity
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together

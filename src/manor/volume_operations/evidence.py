@@ -1,7 +1,7 @@
 """Gather the facts within reach before a command overrides a safeguard or gives up a copy.
 
 There are two sources: the cluster's schedule, and the node itself over SSH. A node that counts as dead may only be cut
-off, and one that has booted may have missed a restore. `premises.py` draws the conclusions.
+off, and one that has booted may have missed a restore. `premise_checks.py` draws the conclusions.
 """
 
 from __future__ import annotations

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from manor.config.errors import ManorError, visible
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.login_changes import find_login_changes
 from manor.deployment.plan.requests import Change
 from manor.deployment.services import choose_instances
 from manor.deployment.session import Session
+from manor.findings import Finding, Severity
 from manor.model.responses import NodeInfo
 
 

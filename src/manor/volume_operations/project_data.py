@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from manor.deployment.findings import Finding
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.session import Session
+from manor.findings import Finding
 
 if TYPE_CHECKING:
     from manor.volume_operations.access import VolumeAccess

@@ -22,6 +22,7 @@ from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.deployment.node_features import require_feature
 from manor.features import Feature, has_feature
+from manor.findings import Finding
 from manor.http.client import NotAuthorised, Refused
 from manor.model.cluster_actions import ForgetVolume
 from manor.model.responses import Caller, NodeInfo
@@ -32,7 +33,7 @@ from manor.volume_operations.evidence import gather_evidence
 from manor.volume_operations.last_backup import back_up_last_writes
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
-from manor.volume_operations.premises import Finding, check_copies_unused, check_copy_stale, describe_copies
+from manor.volume_operations.premise_checks import check_copies_unused, check_copy_stale, describe_copies
 from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"

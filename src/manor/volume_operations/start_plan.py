@@ -10,10 +10,11 @@ from collections.abc import Collection
 import msgspec
 from msgspec.structs import replace
 
+from manor.findings import Finding, Severity
 from manor.model.names import name_instance
 from manor.model.views.held_services import is_being_replaced, volumes_of, why_unwanted
 from manor.volume_operations.evidence import ClusterKnowledge, Evidence
-from manor.volume_operations.premises import Finding, describe_copies
+from manor.volume_operations.premise_checks import describe_copies
 from manor.volumes.inspection import InspectedInstance, Inspection
 
 
@@ -51,7 +52,7 @@ def plan_start(evidence: Evidence, inspection: Inspection, cluster: ClusterKnowl
             unfenced.append(instance)
         if reason is not None:
             left_out.append(instance.name)
-            findings.append(Finding(f"{name_instance(instance.name)} is left out: {reason}", is_warning=True))
+            findings.append(Finding(Severity.WARNING, f"{name_instance(instance.name)} is left out: {reason}"))
         elif instance.is_held:
             starting.append(instance)
     if inspection.is_older and starting:
@@ -117,14 +118,17 @@ def _find_obstacle(node: str, key: str, inspection: Inspection, cluster: Cluster
 
 def _describe_source(cluster: ClusterKnowledge) -> Finding:
     if cluster.leader is not None:
-        return Finding(f"checked against the schedule of the leader, {cluster.leader}")
+        return Finding(Severity.NOTICE, f"checked against the schedule of the leader, {cluster.leader}")
     if cluster.schedule or cluster.pins:
-        return Finding("found no leader; checked against what the other nodes that respond have stored")
-    return Finding("found no leader, and no other node that knows of a later change")
+        return Finding(
+            Severity.NOTICE, "found no leader; checked against what the other nodes that respond have stored"
+        )
+    return Finding(Severity.NOTICE, "found no leader, and no other node that knows of a later change")
 
 
 def _cannot_leave_out(node: str, instance: str) -> Finding:
     return Finding(
+        Severity.ERROR,
         f"the manor on {node} is too old to start the others without {name_instance(instance)}",
-        refusal=f"bring {node} back into the cluster (`manor doctor`), or upgrade it with `manor setup`",
+        remedy=f"bring {node} back into the cluster (`manor doctor`), or upgrade it with `manor setup`",
     )

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from manor.cli.doctor import firewall
-from manor.cli.doctor.finding import Verdict
+from manor.findings import Severity
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.network import forwarding_check
 from manor.lithos.network.host_firewall import open_firewall
@@ -45,9 +45,9 @@ def test_doctor_names_the_missing_rule(guest):
             a.run("sh", "-ec", script)
             assert web.fetch(web.resolve("db"), timeout=0.2) != "shop/db.0"
             finding = check()
-            assert finding.verdict is Verdict.LACKING and finding.text.startswith(name)
-            a.run("sh", "-ec", re.search("run `(.*?)`", finding.text)[1])
-            assert check().verdict is Verdict.GOOD and web.fetch(web.resolve("db")) == "shop/db.0"
+            assert finding.severity is Severity.ERROR and finding.message.startswith(name)
+            a.run("sh", "-ec", re.search("run `(.*?)`", finding.message)[1])
+            assert check().severity is Severity.PASSED and web.fetch(web.resolve("db")) == "shop/db.0"
         b.run(
             "iptables",
             "-A",
@@ -61,7 +61,7 @@ def test_doctor_names_the_missing_rule(guest):
             "--reject-with",
             "icmp-host-prohibited",
         )
-        assert f"does not reach b (TCP from {a.address} to {b.address}:" in check().text
+        assert f"does not reach b (TCP from {a.address} to {b.address}:" in check().message
 
 
 def test_a_node_reports_a_firewall_that_cuts_its_services_off(guest, monkeypatch):
@@ -100,11 +100,12 @@ def test_doctor_finds_a_closed_tunnel_port(guest):
         for node in (a, b):
             node.call(node.machine.start)
         lan.publish()
-        assert [one.verdict for one in a.call(list, firewall.firewall(a.machine.config))] == [Verdict.GOOD]
+        assert [one.severity for one in a.call(list, firewall.firewall(a.machine.config))] == [Severity.PASSED]
         b.run("iptables", "-A", "INPUT", "-p", "udp", "-j", "DROP")
         (finding,) = a.call(list, firewall.firewall(a.machine.config))
         assert (
-            f"b (VXLAN, UDP from {a.address} to {b.address}:{lan.schedule['network']['tunnel_port']})" in finding.text
+            f"b (VXLAN, UDP from {a.address} to {b.address}:{lan.schedule['network']['tunnel_port']})"
+            in finding.message
         )
 
 

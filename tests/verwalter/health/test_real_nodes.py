@@ -99,7 +99,7 @@ def test_all_consumers_show_the_same_problem(tmp_path, monkeypatch, capsys):
         assert {"node": "", "role": "site", "kind": "unplaceable", "error": message} in json.loads(
             capsys.readouterr().out
         )
-        assert next(check_problems(shop, [shop.remote("root@shop")])).text.startswith(message)
+        assert next(check_problems(shop, [shop.remote("root@shop")])).message.startswith(message)
         wait_until(lambda: series() == [{"kind": "unplaceable", "role": "site", "node": "", "severity": "warning"}])
         cluster.write("alpha", ROLES, SITE)
         wait_until(lambda: series() == [] and status.main(["--cluster", "root@shop"]) == 0)

@@ -13,12 +13,12 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.data.fencing import confirm_and_fence
-from manor.cli.findings import report_findings
 from manor.cli.listing import print_rows, warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.tables import ago
 from manor.config.errors import ManorError, NotFound
+from manor.findings import report_findings
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.cluster_actions import PromoteVolume
 from manor.model.views.migrations import migration_warnings
@@ -36,7 +36,7 @@ from manor.volume_operations.lookup import (
     require_report,
 )
 from manor.volume_operations.move import MoveRequest, move_volume
-from manor.volume_operations.premises import check_copy_exists
+from manor.volume_operations.premise_checks import check_copy_exists
 from manor.volume_operations.remove import (
     RemoveRequest,
     VolumeRemoval,

@@ -6,14 +6,17 @@ A check is a generator of findings, listed in `machine.CHECKS` or `cluster.CLUST
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 from collections.abc import Iterator
-from dataclasses import asdict
+from typing import TYPE_CHECKING
 
-from manor.cli.doctor.finding import Finding, Verdict
 from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
+from manor.config.errors import ManorError
+from manor.findings import print_findings
+
+if TYPE_CHECKING:  # at run time, `Finding` is the released class here
+    from manor.findings import Finding
 
 
 def _arguments(parser: Parser) -> None:
@@ -21,21 +24,14 @@ def _arguments(parser: Parser) -> None:
     parser.add_argument("hosts", metavar="HOST", nargs="*", help=text)
 
 
-def _run(context: Context) -> int:
+def _run(context: Context) -> None:
     arguments = context.options
     findings = list(_findings(arguments))
-    if arguments.json:
-        print(json.dumps([asdict(finding) | {"verdict": finding.verdict.value} for finding in findings]))
-    else:
-        width = max(len(finding.what) for finding in findings)
-        for finding in findings:
-            print(f"{finding.label:<8} {finding.what:<{width}} {finding.text}")
-        if not arguments.hosts and arguments.cluster is None:
-            _mention_clusters(context)
-    if any(finding.verdict is Verdict.LACKING for finding in findings):
-        context.warn("a required check failed")
-        return 1
-    return 0
+    print_findings(findings, as_json=arguments.json)
+    if not arguments.json and not arguments.hosts and arguments.cluster is None:
+        _mention_clusters(context)
+    if any(finding.is_failure for finding in findings):
+        raise ManorError("a required check failed")
 
 
 def _mention_clusters(context: Context) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.cli.doctor.finding import Finding, Verdict
+from manor.findings import Finding, Severity
 from manor.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
 from manor.provision.clusters import Cluster
 from manor.provision.preflight import Facts
@@ -14,7 +14,7 @@ from manor.provision.wireguard import ssh_destination
 
 def check_encryption(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
     if warning := clear_text_warning(cluster.file.hosts):
-        yield Finding("encryption", Verdict.WARNING, warning)
+        yield Finding(Severity.WARNING, warning, "encryption")
 
 
 def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Finding]:
@@ -25,8 +25,8 @@ def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Findin
         address = saved.get(node.login)
         if address and not is_ipv6(address) and address not in (*node.interfaces, "0.0.0.0"):
             present = ", ".join(ranked_addresses(node)) or "no IPv4 address"
-            text = f"has {present}, but no longer its cluster address {address}; run `manor setup`"
-            findings[node.login] = Finding(f"{node.login}: address", Verdict.LACKING, text)
+            text = f"has {present}, but no longer its cluster address {address}"
+            findings[node.login] = Finding(Severity.ERROR, text, f"{node.login}: address", "run `manor setup`")
     return findings
 
 
@@ -43,5 +43,5 @@ def stale_endpoints(cluster: Cluster, nodes: Sequence[Facts]) -> Iterator[Findin
         present = {*node.interfaces, ssh_destination(cluster, node.login)}
         public = ", ".join(sorted(address for address in present if not is_private(address)))
         if public and endpoint not in present:
-            text = f"has {public}, but its WireGuard endpoint is {endpoint}; if that has changed, run `manor setup`"
-            yield Finding(f"{node.login}: address", Verdict.WARNING, text)
+            text = f"has {public}, but its WireGuard endpoint is {endpoint}"
+            yield Finding(Severity.WARNING, text, f"{node.login}: address", "if that has changed, run `manor setup`")

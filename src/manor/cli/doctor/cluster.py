@@ -10,12 +10,12 @@ from dataclasses import replace
 from typing import Final
 
 from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
-from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.cli.doctor.problems import check_problems
 from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
+from manor.findings import Finding, Severity
 from manor.provision.clusters import Cluster
 from manor.provision.fault_tolerance import fault_tolerance
 from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
@@ -50,7 +50,7 @@ def check_size(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding
     """State what a cluster of this size survives. That is never a warning, because a small cluster is a choice."""
     limits = fault_tolerance(sum(bool(host.address) for host in cluster.file.hosts))
     if limits:
-        yield Finding("cluster size", Verdict.GOOD, limits)
+        yield Finding(Severity.PASSED, limits, "cluster size")
 
 
 def _remote_findings(remote: Remote) -> Iterator[Finding]:
@@ -58,17 +58,19 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
     try:
         output = remote.run(shell_script("doctor"), f"{SKIP_VARIABLE}=1")
     except ManorError as error:
-        yield Outage(remote.login, str(error))
+        yield Finding(Severity.CRITICAL, str(error), remote.login)
         return
-    findings = json.loads(output)
-    if findings is None:
-        yield Finding(remote.login, Verdict.LACKING, "manor is not installed there; run `manor setup`")
+    rows = json.loads(output)
+    if rows is None:
+        yield Finding(Severity.ERROR, "manor is not installed there", remote.login, "run `manor setup`")
         return
-    problems = [finding for finding in findings if finding["verdict"] != Verdict.GOOD.value]
-    for finding in problems:
-        yield Finding(f"{remote.login}: {finding['what']}", Verdict(finding["verdict"]), finding["text"])
+    problems = [row for row in rows if row["verdict"] != "ok"]
+    for row in problems:
+        severity = Severity.ERROR if row["verdict"] == "lacking" else Severity.WARNING
+        message = row.get("message", row["text"])  # an older node has the remedy only in its text
+        yield Finding(severity, message, f"{remote.login}: {row['what']}", row.get("remedy", ""))
     if not problems:
-        yield Finding(remote.login, Verdict.GOOD, "all checks passed")
+        yield Finding(Severity.PASSED, "all checks passed", remote.login)
 
 
 def _gather_facts(remote: Remote) -> Facts | None:
@@ -83,25 +85,27 @@ def compare_hosts(looked: Sequence[Facts]) -> Iterator[Finding]:
     """Find clock skew, differing versions or keys, and duplicate host names or machine ids."""
     for node in looked:
         if abs(node.clock_off_s) > CLOCK_WARNING_S:
-            text = f"clock skew of {node.clock_off_s:+.0f} s from this machine; enable `systemd-timesyncd` or chrony"
-            yield Finding(f"{node.login}: clock", Verdict.WARNING, text)
+            text = f"clock skew of {node.clock_off_s:+.0f} s from this machine"
+            yield Finding(Severity.WARNING, text, f"{node.login}: clock", "enable `systemd-timesyncd` or chrony")
         if node.has_old_python:
             text = f"manor still uses Python {node.package_python}, which {node.system} does not update"
-            yield Finding(f"{node.login}: package", Verdict.WARNING, f"{text}; run `manor setup`")
+            yield Finding(Severity.WARNING, text, f"{node.login}: package", "run `manor setup`")
     for what, values, remedy in (
         ("versions", {node.login: node.package for node in looked}, "run `manor setup` to install one version"),
         ("cluster keys", {node.login: node.key for node in looked}, "run `manor setup` to install one key"),
     ):
         if len(set(values.values())) > 1:
             listed = ", ".join(f"{login} {value or 'none'}" for login, value in values.items())
-            yield Finding(what, Verdict.LACKING, f"differ: {listed}; {remedy}")
+            yield Finding(Severity.ERROR, f"differ: {listed}", what, remedy)
     for what in ("name", "machine_id"):
         seen: dict[str, str] = {}
         for node in looked:
             first_login = seen.setdefault(getattr(node, what), node.login)
             if first_login != node.login:
-                text = f"the same as on {first_login}: {getattr(node, what)}; every machine needs its own"
-                yield Finding(f"{node.login}: {what.replace('_', ' ')}", Verdict.LACKING, text)
+                text = f"the same as on {first_login}: {getattr(node, what)}"
+                yield Finding(
+                    Severity.ERROR, text, f"{node.login}: {what.replace('_', ' ')}", "every machine needs its own"
+                )
 
 
 def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Finding]:
@@ -114,7 +118,7 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
     for target in closed:
         address, _, port = target.partition("/")
         text = f"cannot reach {PORTS[int(port)]} at {address}:{port} over TCP"
-        yield Finding(f"{remote.login}: network", Verdict.LACKING, text)
+        yield Finding(Severity.ERROR, text, f"{remote.login}: network")
 
 
 CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from manor.cli.doctor.finding import Finding, Verdict
+from manor.findings import Finding, Severity
 from manor.lithos import process_config as lithos
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.forward_rules import iptables_obstacles, list_tables, nftables_obstacles
@@ -30,7 +30,7 @@ def firewall(master: Path = lithos.DEFAULT_MASTER_CONFIG) -> Iterator[Finding]:
     if TABLE not in tables and not lithos.Places.of(config, master).default_sandbox.exists():
         return
     if os.geteuid() != 0:
-        yield Finding("firewall", Verdict.WARNING, "only root can read it; run `sudo manor doctor`")
+        yield Finding(Severity.WARNING, "only root can read it", "firewall", "run `sudo manor doctor`")
         return
     opens_later = config.open_firewall and TABLE not in tables  # lithos adds its rules with the first service
     problems = [*(() if opens_later else iptables_obstacles()), *nftables_obstacles()]
@@ -42,6 +42,6 @@ def firewall(master: Path = lithos.DEFAULT_MASTER_CONFIG) -> Iterator[Finding]:
             faults = asyncio.run(find_peer_faults(config, services)).values()
             problems += [f"{fault.text}; {NODE_PORTS_NEEDED}" for fault in faults]
     for text in dict.fromkeys(problems):
-        yield Finding("firewall", Verdict.LACKING if TABLE in tables else Verdict.WARNING, text)
+        yield Finding(Severity.ERROR if TABLE in tables else Severity.WARNING, text, "firewall")
     if not problems:
-        yield Finding("firewall", Verdict.GOOD, "forwards the traffic of containers")
+        yield Finding(Severity.PASSED, "forwards the traffic of containers", "firewall")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.cli.doctor.finding import Finding, Outage, Verdict
 from manor.client.problems import fetch_problems, format_remedy
 from manor.config.errors import ManorError, visible
+from manor.findings import Finding, Severity
 from manor.http.client import NoConnection
 from manor.provision.clusters import Cluster
 from manor.provision.remote import Remote
@@ -19,16 +19,14 @@ def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Find
         problems = fetch_problems(cluster.any_agent()).problems
     except NoConnection as error:
         remedy = "check `systemctl status verwalter`, and that `sshd -T` allows TCP forwarding"
-        yield Outage("cluster", f"health is unknown: {error}; {remedy}")
+        yield Finding(Severity.CRITICAL, f"health is unknown: {error}", "cluster", remedy)
         return
     except ManorError as error:
-        yield Outage("cluster", f"health is unknown: {error}")
+        yield Finding(Severity.CRITICAL, f"health is unknown: {error}", "cluster")
         return
     for problem in problems:
-        text = visible(f"{problem.message}. {format_remedy(problem, cluster.name)}")
-        if problem.severity == "critical":
-            yield Outage(f"cluster: {problem.kind}", text)
-        else:
-            yield Finding(f"cluster: {problem.kind}", Verdict.WARNING, text)
+        severity = Severity.CRITICAL if problem.severity == "critical" else Severity.WARNING
+        remedy = visible(format_remedy(problem, cluster.name))
+        yield Finding(severity, visible(problem.message), f"cluster: {problem.kind}", remedy)
     if not problems:
-        yield Finding("cluster", Verdict.GOOD, "no problems")
+        yield Finding(Severity.PASSED, "no problems", "cluster")

@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from manor.backup.protocol import ReadStatus, Response
-from manor.cli.doctor.finding import Finding, Verdict
-from manor.cli.nodes.alerts import NO_RECEIVERS
 from manor.config.errors import ManorError
+from manor.findings import Finding, Severity
 from manor.model.views.protection import ProtectionLevel
 from manor.model.views.volumes import VolumeInfo
 from manor.ports import CANTAL_PORT
@@ -34,17 +33,17 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
         inventory = nodes.inventory()
         excluded = nodes.transfer.schedule().excluded_volumes
     except ManorError as error:
-        yield Finding("off-site", Verdict.WARNING, f"unknown: {error}")
+        yield Finding(Severity.WARNING, f"unknown: {error}", "off-site")
         return
     volumes = [volume for name, volume in sorted(inventory.volumes.items()) if name not in excluded]
     if unpinned := [volume.name for volume in volumes if volume.node is None and volume.users]:
         remedy = "a volume that exists on each node is not backed up; `x-manor: { backup: false }` accepts that"
-        yield Finding("backups", Verdict.WARNING, f"none of {', '.join(unpinned)}; {remedy}")
+        yield Finding(Severity.WARNING, f"none of {', '.join(unpinned)}", "backups", remedy)
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
             response = nodes.call(node, ReadStatus())
         except ManorError as error:
-            yield Finding(f"{node}: off-site", Verdict.WARNING, f"unknown: {error}")
+            yield Finding(Severity.WARNING, f"unknown: {error}", f"{node}: off-site")
         else:
             yield from _check_node(node, [volume for volume in volumes if volume.node == node], response)
 
@@ -56,12 +55,12 @@ def _check_node(node: str, volumes: Sequence[VolumeInfo], response: Response) ->
     if not is_enabled:
         remedy = "run `manor backup enable REPOSITORY` once, then `manor backup now`"
     if lacking := [volume.name for volume in volumes if volume.protection.level is ProtectionLevel.NONE]:
-        yield Finding(f"{node}: backups", Verdict.WARNING, f"none of {', '.join(lacking)}; {remedy}")
+        yield Finding(Severity.WARNING, f"none of {', '.join(lacking)}", f"{node}: backups", remedy)
     is_local = is_enabled and response.status.repository is not None and response.status.repository.is_local
     if is_local:
         text = f"the repository is on {node}'s own disk, and would be lost with it"
         yield Finding(
-            f"{node}: off-site", Verdict.WARNING, f"{text}; run `manor backup enable` with an S3 or SFTP repository"
+            Severity.WARNING, text, f"{node}: off-site", "run `manor backup enable` with an S3 or SFTP repository"
         )
     for volume in volumes:
         level = volume.protection.level
@@ -70,19 +69,19 @@ def _check_node(node: str, volumes: Sequence[VolumeInfo], response: Response) ->
             continue
         if not is_off_site and not is_local:
             place = "to a saved file" if level is ProtectionLevel.SAVED else "inside the cluster"
-            yield Finding(f"{node}: off-site", Verdict.WARNING, f"{volume.name} is backed up only {place}; {remedy}")
+            yield Finding(Severity.WARNING, f"{volume.name} is backed up only {place}", f"{node}: off-site", remedy)
         elif not is_enabled:
-            yield Finding(f"{node}: off-site", Verdict.WARNING, f"{volume.name} gets no new backups; {remedy}")
+            yield Finding(Severity.WARNING, f"{volume.name} gets no new backups", f"{node}: off-site", remedy)
         elif (status := response.status.volumes.get(volume.name)) is None or status.drill is None:
-            text = f"no restore of {volume.name} has been tested; run `manor backup drill {volume.name}`"
-            yield Finding(f"{node}: drills", Verdict.WARNING, text)
+            text = f"no restore of {volume.name} has been tested"
+            yield Finding(Severity.WARNING, text, f"{node}: drills", f"run `manor backup drill {volume.name}`")
 
 
 def _check_receivers(cluster: Cluster) -> Iterator[Finding]:
     try:
         receivers = list_receivers(cluster.any_agent(CANTAL_PORT))
     except ManorError as error:
-        yield Finding("alerts", Verdict.WARNING, f"unknown: {error}")
+        yield Finding(Severity.WARNING, f"unknown: {error}", "alerts")
         return
     if not receivers:
-        yield Finding("alerts", Verdict.WARNING, NO_RECEIVERS)
+        yield Finding(Severity.WARNING, "nobody receives alerts", "alerts", "run `manor alerts add URL`")

@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import ManorError
+from manor.findings import Finding, Severity
 from manor.kernel import cgroups
 
 CONTROLLERS: Final = ("cpu", "memory", "pids")
@@ -26,32 +26,32 @@ UNIT_SETTINGS: Final = {"cpu": "CPUWeight=100", "memory": "MemoryAccounting=yes"
 
 def check_cgroups() -> Iterator[Finding]:
     try:
-        verdict, text = _check(cgroups.layout(), _lithos_cgroup())
+        severity, message, remedy = _check(cgroups.layout(), _lithos_cgroup())
     except OSError as error:
-        verdict, text = Verdict.WARNING, f"cannot test container limits: {error}"
-    yield Finding("control groups", verdict, text)
+        severity, message, remedy = Severity.WARNING, f"cannot test container limits: {error}", ""
+    yield Finding(severity, message, "control groups", remedy)
 
 
-def _check(layout: cgroups.Layout, parent: str) -> tuple[Verdict, str]:
+def _check(layout: cgroups.Layout, parent: str) -> tuple[Severity, str, str]:
     kind = layout.kind.name.lower()
     missing = [name for name in CONTROLLERS if name not in layout.controllers]
     if missing:
-        return Verdict.WARNING, f"{kind}, without {', '.join(missing)}: these container limits have no effect"
+        return Severity.WARNING, f"{kind}, without {', '.join(missing)}: these container limits have no effect", ""
     summary = f"{kind}, with {', '.join(CONTROLLERS)}"
     directory = layout.controllers["cpu"] / parent
     if not directory.is_dir():  # lithos does not run here
-        return Verdict.GOOD, summary
+        return Severity.PASSED, summary, ""
     if layout.kind is cgroups.Kind.V2:
         enabled = (directory / "cgroup.controllers").read_text().split()
         missing = [name for name in CONTROLLERS if name not in enabled]
         if missing:
-            advice = f"set {' and '.join(UNIT_SETTINGS[name] for name in missing)} in lithos.service"
-            return Verdict.WARNING, f"{', '.join(missing)} limits have no effect: not enabled in {parent}; {advice}"
+            remedy = f"set {' and '.join(UNIT_SETTINGS[name] for name in missing)} in lithos.service"
+            return Severity.WARNING, f"{', '.join(missing)} limits have no effect: not enabled in {parent}", remedy
     if os.geteuid() != 0:
-        return Verdict.GOOD, summary
+        return Severity.PASSED, summary, ""
     if not _quota_throttles(layout, f"{parent}/manor-doctor.{os.getpid()}"):
-        return Verdict.WARNING, "`cpu-quota` did not throttle a test process; the kernel needs CONFIG_CFS_BANDWIDTH"
-    return Verdict.GOOD, f"{summary}; a CPU quota throttled a test process"
+        return Severity.WARNING, "`cpu-quota` did not throttle a test process", "the kernel needs CONFIG_CFS_BANDWIDTH"
+    return Severity.PASSED, f"{summary}; a CPU quota throttled a test process", ""
 
 
 def _lithos_cgroup() -> str:

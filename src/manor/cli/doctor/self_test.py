@@ -10,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.cli.doctor.finding import Finding, Verdict
 from manor.config.errors import visible
+from manor.findings import Finding, Severity
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.process_config import ConfigError, read_master
@@ -22,10 +22,10 @@ from manor.provision.remote import Remote, connection_errors
 from manor.trust.keys import CLUSTER_KEY_FILE
 
 SKIP_VARIABLE: Final = "MANOR_DOCTOR_SKIP_SELF_TEST"  # not an option, which an older node would reject
-_VERDICTS: Final = {
-    protocol.Outcome.FAILED: Verdict.LACKING,
-    protocol.Outcome.WARNING: Verdict.WARNING,
-    protocol.Outcome.SKIPPED: Verdict.WARNING,
+_SEVERITIES: Final = {
+    protocol.Outcome.FAILED: Severity.ERROR,
+    protocol.Outcome.WARNING: Severity.WARNING,
+    protocol.Outcome.SKIPPED: Severity.WARNING,
 }
 
 
@@ -37,7 +37,7 @@ def check_members(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Findi
         if error is None:
             hosts.append(members[remote.login])
         else:
-            yield Finding(f"{remote.login}: self-test", Verdict.WARNING, "skipped: SSH does not reach it")
+            yield Finding(Severity.WARNING, "skipped: SSH does not reach it", f"{remote.login}: self-test")
     for name, findings in run_self_test(cluster, hosts).items():
         yield from _convert(f"{name}: ", findings, is_tested=any(host.name == name for host in hosts))
 
@@ -46,7 +46,7 @@ def check_this_node() -> Iterator[Finding]:
     if SKIP_VARIABLE in os.environ or not (DEFAULT_MASTER_CONFIG.exists() and CLUSTER_KEY_FILE.exists()):
         return
     if os.geteuid() != 0:
-        yield Finding("self-test", Verdict.WARNING, "only root can start a container; run `sudo manor doctor`")
+        yield Finding(Severity.WARNING, "only root can start a container", "self-test", "run `sudo manor doctor`")
         return
     name = socket.gethostname()
     with contextlib.suppress(ConfigError, OSError, ValueError):  # the test itself reports these
@@ -55,11 +55,11 @@ def check_this_node() -> Iterator[Finding]:
     yield from _convert("", run_group({name: command}, {name: None})[name], is_tested=True)
 
 
-def _convert(prefix: str, findings: Sequence[protocol.Finding], *, is_tested: bool) -> Iterator[Finding]:
+def _convert(prefix: str, findings: Sequence[protocol.CheckResult], *, is_tested: bool) -> Iterator[Finding]:
     for finding in findings:
-        yield Finding(f"{prefix}{finding.check}", _VERDICTS[finding.outcome], visible(finding.text))
+        yield Finding(_SEVERITIES[finding.outcome], visible(finding.text), f"{prefix}{finding.check}")
     has_run = all(finding.check is not protocol.Check.CONTAINER for finding in findings)
     if is_tested and has_run and all(finding.outcome is not protocol.Outcome.FAILED for finding in findings):
         yield Finding(
-            f"{prefix}self-test", Verdict.GOOD, f"a container passed {'the other' if findings else 'all'} checks"
+            Severity.PASSED, f"a container passed {'the other' if findings else 'all'} checks", f"{prefix}self-test"
         )

@@ -18,7 +18,6 @@ from typing import Final
 import msgspec
 
 from manor.cli.confirmation import confirm
-from manor.cli.findings import report_findings
 from manor.cli.nodes.drain import wait_for_moves
 from manor.client import changes
 from manor.client.conditions.nodes import DRAINED_WITHIN_S, node_drained, node_left
@@ -29,6 +28,7 @@ from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
+from manor.findings import report_findings
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 from manor.provision import wireguard
@@ -52,7 +52,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.evidence import Contact, gather_evidence, leader_of, probe
 from manor.volume_operations.fencing import lifting_fences_on_failure, try_fence
 from manor.volume_operations.move import MoveRequest, move_volume
-from manor.volume_operations.premises import check_nodes_gone, check_nothing_left, local_volumes
+from manor.volume_operations.premise_checks import check_nodes_gone, check_nothing_left, local_volumes
 from manor.volume_operations.verify import verify_operation
 
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"

@@ -7,11 +7,11 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from manor.cli.confirmation import confirm
-from manor.cli.findings import report_findings
 from manor.client import changes
 from manor.client.wait import Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError, visible
 from manor.features import Feature
+from manor.findings import report_findings
 from manor.lithos.commands.boot_override import Overridden, has_started
 from manor.lithos.formats.boot_override import BootOverride
 from manor.lithos.formats.state import InstanceStatus

@@ -9,7 +9,6 @@ from functools import partial
 
 from manor.cli.confirmation import confirm
 from manor.cli.develop.local import add_local_option, local_run
-from manor.cli.findings import report_findings
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
@@ -28,6 +27,7 @@ from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.release import DeployFailed
+from manor.findings import report_findings
 from manor.http.client import Client
 from manor.model.actions import Remove
 from manor.model.responses import RoleInfo

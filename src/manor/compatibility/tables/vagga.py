@@ -57,6 +57,7 @@ CHANGES = Changes(
         "vagga.build.image_lookup:key_with": "image_key",
         "vagga.build.user_namespace:Ask": "CallParent",
         "vagga.build.user_namespace:on_stage": "run_in_user_namespace",
+        "vagga.cli.doctor:Finding": "compatibility.retired.findings:VaggaFinding",
         "vagga.cli.doctor:examine": "run_checks",
         "vagga.errors:Failed": "WorkerFailed",
         "vagga.errors:MAKE_ROOM": "FREE_SPACE_HINT",

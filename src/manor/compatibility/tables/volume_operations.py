@@ -3,6 +3,7 @@
 from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
+    modules={"volume_operations.premises": "volume_operations.premise_checks"},
     names={
         "volume_operations.access:POLL_S": "client.wait:EVERY_S",
         "volume_operations.access:STOP_WITHIN_S": "client.timeouts:SETTLES_WITHIN_S",
@@ -10,6 +11,7 @@ CHANGES = Changes(
         "volume_operations.backup_nodes:THIS_CLUSTER": "backup.history:THIS_CLUSTER",
         "volume_operations.backup_nodes:short_id": "backup.history:short_id",
         "volume_operations.password_check:check_passwords": "compatibility.retired.deployment.callbacks:check_passwords",
+        "volume_operations.premises:Finding": "compatibility.retired.findings:PremiseFinding",
         "volume_operations.remove:RETRY_EVERY_S": "client.timeouts:SLOW_POLL_S",
         "volume_operations.remove:RETRY_FOR_S": "client.timeouts:RESTART_WITHIN_S",
         "volume_operations.remove:UNLISTED_WITHIN_S": "client.conditions.volumes:UNLISTED_WITHIN_S",

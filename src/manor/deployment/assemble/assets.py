@@ -16,11 +16,11 @@ from manor.compose.parser.model import Project
 from manor.config.errors import visible
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.image_files import files_below
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
 from manor.features import Feature
+from manor.findings import Finding, Severity
 from manor.model.ingress.assets import KEPT_DAYS, find_excess, is_asset, parse_assets
 from manor.model.release import ReleaseSpec, ServiceRecord
 

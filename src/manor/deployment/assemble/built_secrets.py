@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from manor.compose.parser.model import Project
 from manor.compose.secret_files import check_built_image
 from manor.delivery.source import shared_layers
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 
 
 def check_secret_files(project: Project, release: BuiltRelease) -> Iterator[Finding]:

@@ -30,10 +30,11 @@ from manor.deployment.assemble.hostnames import find_kept_hostnames
 from manor.deployment.assemble.image_pins import ImagePins
 from manor.deployment.assemble.image_sources import known_images
 from manor.deployment.assemble.mount_records import fetch_pins, known_mounts
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_base, fetch_default_sandbox, fetch_release
+from manor.findings import Finding, Severity
 from manor.model.allowances import Allowances
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo

@@ -24,10 +24,10 @@ from manor.deployment.assemble.sandbox_check import sandbox_refusal
 from manor.deployment.assemble.shared_secrets import find_shared_secrets
 from manor.deployment.assemble.shipped_notices import check_shipped_files
 from manor.deployment.assemble.volume_notices import ExpectedVolumes, check_built_volumes, check_expected_volumes
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_default_sandbox, fetch_role
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.lithos.validation.resolve import sandbox_findings
 from manor.model.release import ReleaseSpec
 

@@ -56,13 +56,14 @@ from manor.deployment.assemble.preflight import judge_unplaceable, require_major
 from manor.deployment.assemble.provenance import Provenance, fetch_provenance
 from manor.deployment.assemble.route_check import check_routes_of_orphans, route_problems
 from manor.deployment.assemble.volume_notices import ExpectedVolumes
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import ENABLE, fetch_default_sandbox, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.session import Session
 from manor.features import Feature
+from manor.findings import Finding, Severity
 from manor.kernel.files import write_whole
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from manor.compose.parser.model import Project
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
+from manor.findings import Finding, Severity
 from manor.lithos.databases.commands import Command, ReadScript
 from manor.lithos.databases.servers import data_paths, databases_started_by, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts

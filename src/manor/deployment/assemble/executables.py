@@ -14,8 +14,8 @@ from manor.compose.parser.model import Project
 from manor.config.errors import Position, visible
 from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.kernel.rooted_paths import stat_inside
 from manor.lithos.formats.container import ContainerConfig
 

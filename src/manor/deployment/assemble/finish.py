@@ -22,8 +22,8 @@ from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.shipped_notices import counted_mounts
 from manor.deployment.assemble.start_times import base_digest, may_start_slowly, up_timeout
 from manor.deployment.assemble.volume_notices import seed_digests
-from manor.deployment.findings import Finding
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.field_types import HOST_GATEWAY
 from manor.model.release import ReleaseSpec, ServiceRecord

@@ -26,12 +26,13 @@ from manor.deployment.assemble.preflight import (
 from manor.deployment.assemble.provenance import Provenance, fetch_provenance
 from manor.deployment.assemble.route_check import check_release_routes
 from manor.deployment.assemble.sandbox_check import check_declarable, is_declarable
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
+from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec
 
 _Drafts = Sequence[BuiltRelease]

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from manor.client.connection import Connection
 from manor.deployment.assemble.preflight import find_obstacles
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.model.responses import RoleInfo
 
 

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import nodes_without
 from manor.deployment.options import ChangeOptions
 from manor.deployment.queries import fetch_base, fetch_role
 from manor.deployment.release import DeployFailed
 from manor.features import Feature
+from manor.findings import Finding, Severity
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
 from manor.model.release import ReleaseSpec

@@ -14,9 +14,9 @@ from manor.client.snapshot import fetch_schedule
 from manor.delivery.origin import ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
 from manor.deployment.assemble.checkout import commits_apart, read_origin, uncommitted_files
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.vagga.image_store.location import find_store
 
 

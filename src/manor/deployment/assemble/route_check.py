@@ -7,12 +7,12 @@ from typing import Any, Final
 
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import role_routes, routes_of
 from manor.features import Feature
+from manor.findings import Finding, Severity
 from manor.http.client import Client, Refused
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import Route, grant, sandbox_problem

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 
 from manor.client.connection import Connection
 from manor.compose.compiler import explain_finding
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.manifest import FILE
 from manor.deployment.queries import ENABLE, fetch_default_sandbox
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.http.client import Client
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import ProcessEntry
@@ -63,7 +63,7 @@ def check_default_sandbox(agent: Client | Connection, release: BuiltRelease) -> 
     yield from sandbox_refusal(release.name, errors)
 
 
-def sandbox_problems(release: BuiltRelease, sandbox: SandboxConfig) -> Iterator[tuple[str, results.Finding, str]]:
+def sandbox_problems(release: BuiltRelease, sandbox: SandboxConfig) -> Iterator[tuple[str, results.ConfigIssue, str]]:
     """Yield what lithos finds: each time the process, the problem, and a line with its position in the config."""
     for name, entry in _entries(release):
         root = release.root_of(entry.image)

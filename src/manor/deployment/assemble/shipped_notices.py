@@ -14,8 +14,8 @@ from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
 from manor.delivery.project_section import DATA, FileCounts, MountRecord
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec
 
 

@@ -13,7 +13,7 @@ from manor.container.accounts import UnknownAccount, find_account
 from manor.delivery.layers import locate
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.build_images import is_up_to_date
-from manor.deployment.findings import Finding, Severity
+from manor.findings import Finding, Severity
 from manor.vagga.image_store.location import find_store
 
 

@@ -11,8 +11,8 @@ from manor.compose.compiler import CompiledProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
 from manor.deployment.assemble.image_files import files_below
-from manor.deployment.findings import Finding, Severity
 from manor.deployment.release import BuiltRelease, BuiltService
+from manor.findings import Finding, Severity
 from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.model.release import ReleaseSpec, ServiceRecord
 

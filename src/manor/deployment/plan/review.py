@@ -8,7 +8,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.config.errors import visible
 from manor.delivery.progress import end_rows, show_row
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.release_diff import describe_uploads
 from manor.deployment.plan.requests import Change
@@ -16,6 +16,7 @@ from manor.deployment.plan.steps import Plan
 from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
+from manor.findings import Finding, Severity
 from manor.http.client import Client, ClientError
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import manual_counts

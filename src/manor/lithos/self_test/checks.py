@@ -18,7 +18,7 @@ from manor.lithos.network.resolver import UPSTREAM_TIMEOUT_S
 from manor.lithos.network.routing import virtual_ip
 from manor.lithos.self_test import guest
 from manor.lithos.self_test.container import BuiltInContainer
-from manor.lithos.self_test.protocol import DECLARED_PORT, UNDECLARED_PORT, Check, Finding, Outcome
+from manor.lithos.self_test.protocol import DECLARED_PORT, UNDECLARED_PORT, Check, CheckResult, Outcome
 from manor.model.network.service_map import Service, ServiceMap
 
 OUTSIDE_NAME: Final = "example.com"
@@ -46,23 +46,25 @@ _TRAFFIC: Final = (
 _PORTS: Final = {Check.DECLARED_PORT: DECLARED_PORT, Check.UNDECLARED_PORT: UNDECLARED_PORT}
 
 
-def check_volume(container: BuiltInContainer) -> Iterator[Finding]:
+def check_volume(container: BuiltInContainer) -> Iterator[CheckResult]:
     text = os.urandom(16).hex()
     (error,) = container.run((guest.write_volume, [text]))
     if error is None and (container.volume / guest.FILE).read_text() != text:
         error = "the node reads other data than was written"
     if error is not None:
-        yield Finding(Check.VOLUME, Outcome.FAILED, f"a container cannot write to {container.volume}: {error}")
+        yield CheckResult(Check.VOLUME, Outcome.FAILED, f"a container cannot write to {container.volume}: {error}")
 
 
-def check_service_name(container: BuiltInContainer, name: str, address: str, patience_s: float) -> Iterator[Finding]:
+def check_service_name(
+    container: BuiltInContainer, name: str, address: str, patience_s: float
+) -> Iterator[CheckResult]:
     (error,) = container.run((guest.resolve, [dns.ADDRESS, name, address, patience_s]))
     if error is not None:
         text = f"a container cannot resolve a service's name at {dns.ADDRESS}: {error}"
-        yield Finding(Check.NAMES, Outcome.FAILED, text)
+        yield CheckResult(Check.NAMES, Outcome.FAILED, text)
 
 
-def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience_s: float) -> Iterator[Finding]:
+def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience_s: float) -> Iterator[CheckResult]:
     """Check that the container resolves outside names.
 
     A node that resolves none itself gets a warning, because a cluster works without the internet.
@@ -70,7 +72,7 @@ def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience
     servers = re.findall(r"(?m)^nameserver\s+(\S+)", resolv_conf.read_text("latin-1")) if resolv_conf.exists() else []
     if not servers:
         text = f"{resolv_conf} has no name server, so containers may not resolve internet domains; add one if they must"
-        yield Finding(Check.NAMES, Outcome.SKIPPED, text)
+        yield CheckResult(Check.NAMES, Outcome.SKIPPED, text)
         return
     with ThreadPoolExecutor(len(servers)) as pool:
         errors = list(
@@ -79,17 +81,17 @@ def check_outside_names(container: BuiltInContainer, resolv_conf: Path, patience
     if all(errors):
         observed = "; ".join(f"{server}: {error}" for server, error in zip(servers, errors, strict=True))
         text = f"the node cannot resolve {OUTSIDE_NAME} ({observed}); containers use the servers in its {resolv_conf}"
-        yield Finding(Check.NAMES, Outcome.WARNING, text)
+        yield CheckResult(Check.NAMES, Outcome.WARNING, text)
         return
     patience_s += UPSTREAM_TIMEOUT_S * len(servers)  # the resolver tries one after another
     if error := container.run((guest.resolve, [dns.ADDRESS, OUTSIDE_NAME, None, 2 * patience_s]))[0]:
         text = f"the node resolves {OUTSIDE_NAME} at {servers[errors.index(None)]}, but a container does not: {error}"
-        yield Finding(Check.NAMES, Outcome.FAILED, text)
+        yield CheckResult(Check.NAMES, Outcome.FAILED, text)
 
 
 def check_peers(
     container: BuiltInContainer, config: MasterConfig, services: ServiceMap, patience_s: float
-) -> Iterator[Finding]:
+) -> Iterator[CheckResult]:
     """Connect to the virtual IP of each service of the test. That of its own passes the node's forwarding too."""
     calls = {
         (name, check, traffic): (
@@ -106,7 +108,7 @@ def check_peers(
             reported.add((name, check))
             service = services.services[name]
             (peer,) = service.backends
-            yield Finding(check, traffic.outcome, _describe(services, service, check, traffic, error), peer)
+            yield CheckResult(check, traffic.outcome, _describe(services, service, check, traffic, error), peer)
 
 
 def _destination(config: MasterConfig, service: Service, check: Check, traffic: _Traffic) -> str:
@@ -136,14 +138,14 @@ def _describe(services: ServiceMap, service: Service, check: Check, traffic: _Tr
     return f"{observed}; compare the interfaces' MTU with the network's"
 
 
-def check_ingress_path(address: str, patience_s: float) -> Iterator[Finding]:
+def check_ingress_path(address: str, patience_s: float) -> Iterator[CheckResult]:
     """Connect from the node to a virtual IP, as the ingress does."""
     if error := guest.echo("tcp", address, DECLARED_PORT, STREAM_BYTES, patience_s):
         text = f"the node cannot reach its container at {address}:{DECLARED_PORT}, as the ingress must: {error}"
-        yield Finding(Check.PUBLISHED_PORT, Outcome.FAILED, text)
+        yield CheckResult(Check.PUBLISHED_PORT, Outcome.FAILED, text)
 
 
-def check_direct_port(port: int, patience_s: float) -> Iterator[Finding]:
+def check_direct_port(port: int, patience_s: float) -> Iterator[CheckResult]:
     """Connect from a namespace that the node takes for an outside client. Rules may treat real clients differently."""
     with closing_fd(namespaces.new_network_namespace()) as client:
         netlink.create_routed_veth(CLIENT_LINK, "eth0", client, CLIENT_ADDRESS, CLIENT_GATEWAY, 0)
@@ -153,4 +155,4 @@ def check_direct_port(port: int, patience_s: float) -> Iterator[Finding]:
         netlink.delete_link(CLIENT_LINK)
     if error is not None:
         text = f"a test client at {CLIENT_ADDRESS} cannot reach the published port {CLIENT_GATEWAY}:{port}: {error}"
-        yield Finding(Check.PUBLISHED_PORT, Outcome.WARNING, text)
+        yield CheckResult(Check.PUBLISHED_PORT, Outcome.WARNING, text)

@@ -33,7 +33,7 @@ class Outcome(StrEnum):
     SKIPPED = "skipped"
 
 
-class Finding(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """A check that did not pass, and what was observed."""
 
     check: Check
@@ -82,7 +82,7 @@ class Probe(msgspec.Struct, frozen=True, tag=True):
 class Result(msgspec.Struct, frozen=True):
     """The response to `Start` and `Probe`. `address`: of a container that others can probe."""
 
-    findings: list[Finding]
+    findings: list[CheckResult]
     address: str | None = None
 
 

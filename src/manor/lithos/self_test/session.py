@@ -34,8 +34,8 @@ from manor.lithos.self_test.protocol import (
     DECLARED_PORT,
     UNDECLARED_PORT,
     Check,
+    CheckResult,
     Describe,
-    Finding,
     Outcome,
     Probe,
     Request,
@@ -118,7 +118,7 @@ class _Session:
         try:
             return self._start(request) if isinstance(request, Start) else Result(list(self._probe(request)))
         except (StartRefused, LaunchFailed, GuestExited, OSError) as error:
-            return Result([Finding(Check.CONTAINER, Outcome.FAILED, f"cannot run a container: {error}")])
+            return Result([CheckResult(Check.CONTAINER, Outcome.FAILED, f"cannot run a container: {error}")])
 
     def _describe(self, request: Describe) -> View:
         if self._sandbox.network != "routed":
@@ -172,7 +172,7 @@ class _Session:
                     ]
         return []
 
-    def _probe(self, request: Probe) -> Iterator[Finding]:
+    def _probe(self, request: Probe) -> Iterator[CheckResult]:
         config = self._host.config
         patience_s = max(request.patience_s, _patience_s())
         services = _with_addresses(self._temporary.services, request.addresses)

@@ -27,7 +27,7 @@ from manor.lithos.formats.container import (
     reserved_mount_point,
 )
 from manor.lithos.formats.field_types import normal
-from manor.lithos.validation.results import Finding, HostPath, Instance, PlannedVolume, container, sandbox
+from manor.lithos.validation.results import ConfigIssue, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
 
 NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
@@ -41,7 +41,7 @@ _ELF_MACHINES: Final = {
 }  # fmt: skip
 
 
-def image_findings(instance: Instance, *, starting: bool) -> Iterator[Finding]:
+def image_findings(instance: Instance, *, starting: bool) -> Iterator[ConfigIssue]:
     """Yield the errors and warnings of one instance.
 
     Missing host directories are errors only if it is to start now: they may come with the first start of a database.
@@ -83,7 +83,7 @@ def _layers_problem(instance: Instance) -> str | None:
     return f"the image's layer {missing[0]} does not exist; deliver it, or deploy again" if missing else None
 
 
-def _own_ids_findings(instance: Instance) -> Iterator[Finding]:
+def _own_ids_findings(instance: Instance) -> Iterator[ConfigIssue]:
     if (running := kernel_version()) < OWN_IDS_KERNEL:
         needed, found = ("{}.{}".format(*version) for version in (OWN_IDS_KERNEL, running))
         yield sandbox(("own_ids",), f"`own-ids` needs Linux {needed} or later and this is {found}; upgrade the kernel")
@@ -125,7 +125,7 @@ def _elf_machine(image: Path, path: str) -> int:
     return 0
 
 
-def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: bool) -> Iterator[Finding]:
+def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: bool) -> Iterator[ConfigIssue]:
     path = ("volumes", volume.mount_point)
     if isinstance(volume.volume, ImagePath):
         try:
@@ -158,7 +158,7 @@ def _volume_findings(instance: Instance, volume: PlannedVolume, *, starting: boo
         yield container(path, text)
 
 
-def _workdir_findings(instance: Instance) -> Iterator[Finding]:
+def _workdir_findings(instance: Instance) -> Iterator[ConfigIssue]:
     path = normal(instance.container.workdir)
     above = volume_above(instance.volumes, path, or_at=True)
     if (place := reserved_mount_point(path)) and above is None:
@@ -175,7 +175,7 @@ def _workdir_findings(instance: Instance) -> Iterator[Finding]:
         yield container("workdir", f"working directory `{path}` does not exist in image or volumes; make it")
 
 
-def _executable_findings(instance: Instance) -> Iterator[Finding]:
+def _executable_findings(instance: Instance) -> Iterator[ConfigIssue]:
     path = normal(instance.container.executable)
     if volume_above(instance.volumes, path, or_at=True) is not None:
         return

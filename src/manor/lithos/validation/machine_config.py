@@ -18,7 +18,7 @@ from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, entry_
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, resolve_instance
-from manor.lithos.validation.results import Broken, DesiredState, Finding, Instance, SourceFile
+from manor.lithos.validation.results import Broken, ConfigIssue, DesiredState, Instance, SourceFile
 from manor.lithos.validation.sandbox_changes import start_time_settings
 
 
@@ -169,7 +169,7 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
     return configured
 
 
-def locate_finding(finding: Finding, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
+def locate_finding(finding: ConfigIssue, sandbox: ConfiguredSandbox, entry: ConfiguredEntry) -> Problem:
     """Give a finding its file, line and column."""
     document: Document[SandboxConfig] | Document[ProcessesConfig] | Document[ContainerConfig] | None = {
         SourceFile.SANDBOX: sandbox.document,

@@ -9,7 +9,7 @@ from typing import Final
 from manor.lithos.formats.container import SYSTEMD_VARIABLES, ContainerConfig, TcpPort, TcpPortVariable
 from manor.lithos.formats.field_types import contains, shown
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.validation.results import Address, Finding, Port, container, processes
+from manor.lithos.validation.results import Address, ConfigIssue, Port, container, processes
 from manor.lithos.validation.variables import AT_SIGN, references
 
 FIRST_ACTIVATED_FD: Final = 3
@@ -17,10 +17,10 @@ FIRST_ACTIVATED_FD: Final = 3
 
 def ports(
     config: ContainerConfig, limits: SandboxConfig, values: Mapping[str, str], fill_in: Callable[[str], str], entry: str
-) -> tuple[tuple[Port, ...], list[Finding]]:
+) -> tuple[tuple[Port, ...], list[ConfigIssue]]:
     """Return all ports sorted by descriptor. Invalid variables are skipped; `variables.py` reports them."""
     found: list[Port] = []
-    findings: list[Finding] = []
+    findings: list[ConfigIssue] = []
     for key, options in config.tcp_ports.items():
         number = fill_in(key).strip()
         if not is_port(number):
@@ -55,18 +55,18 @@ def _declared(number: int, options: TcpPort) -> Port:
     )
 
 
-def _allowed(number: int, limits: SandboxConfig, place: Finding) -> Iterator[Finding]:
+def _allowed(number: int, limits: SandboxConfig, place: ConfigIssue) -> Iterator[ConfigIssue]:
     if not contains(limits.allow_tcp_ports, number):
         allowed = shown(limits.allow_tcp_ports)
-        yield Finding(place.file, place.path, f"port {number} is not in the sandbox's `allow-tcp-ports`: {allowed}")
+        yield ConfigIssue(place.file, place.path, f"port {number} is not in the sandbox's `allow-tcp-ports`: {allowed}")
 
 
-def _new_port(found: list[Port], number: int, path: tuple[str, ...]) -> Iterator[Finding]:
+def _new_port(found: list[Port], number: int, path: tuple[str, ...]) -> Iterator[ConfigIssue]:
     if any(port.address.port == number for port in found):
         yield container(path, f"port {number} is given twice; one item per port")
 
 
-def descriptor_findings(config: ContainerConfig) -> Iterator[Finding]:
+def descriptor_findings(config: ContainerConfig) -> Iterator[ConfigIssue]:
     """Check descriptor numbers, which do not depend on variable values."""
     activated = config.socket_activated
     used: dict[int, str] = {}

@@ -24,7 +24,7 @@ from manor.lithos.validation.machine_config import (
     read_configured,
 )
 from manor.lithos.validation.resolve import standalone_findings
-from manor.lithos.validation.results import Finding, sandbox
+from manor.lithos.validation.results import ConfigIssue, sandbox
 from manor.lithos.validation.secrets import secret_findings
 
 RELAXATIONS: Final = ("seccomp_profile", "capabilities", "pids_limit", "network")
@@ -106,7 +106,7 @@ def _check_sandbox(
     return errors, warnings
 
 
-def _sandbox_findings(limits: SandboxConfig) -> Iterator[Finding]:
+def _sandbox_findings(limits: SandboxConfig) -> Iterator[ConfigIssue]:
     for option in ("allow_users", "allow_groups"):
         if not getattr(limits, option) and not limits.own_ids:
             name = option.replace("_", "-")

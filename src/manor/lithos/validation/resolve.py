@@ -40,7 +40,7 @@ from manor.lithos.validation import variables
 from manor.lithos.validation.ports import descriptor_findings, is_port, ports
 from manor.lithos.validation.results import (
     OWN_ROOT_CAPABILITIES,
-    Finding,
+    ConfigIssue,
     Identity,
     Instance,
     Port,
@@ -59,7 +59,7 @@ _ALL_OWN_IDS: Final = (Span(0, OWN_IDS_COUNT - 1),)
 
 def resolve_instance(
     name: InstanceName, entry: ProcessEntry, limits: SandboxConfig, config: ContainerConfig, image: Path
-) -> tuple[Instance | None, list[Finding]]:
+) -> tuple[Instance | None, list[ConfigIssue]]:
     """Return the instance and its warnings, or None and at least one error."""
     entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
@@ -99,7 +99,7 @@ def resolve_instance(
     return instance, findings
 
 
-def sandbox_findings(config: ContainerConfig, limits: SandboxConfig) -> list[Finding]:
+def sandbox_findings(config: ContainerConfig, limits: SandboxConfig) -> list[ConfigIssue]:
     """Return the errors that depend on neither the image's user nor the processes entry."""
     return [*_secret_findings(config, limits), *_limit_findings(config, _with_chosen_network(config, limits))]
 
@@ -114,7 +114,7 @@ def full_name(sandbox_name: str, reference: str) -> str:
     return reference if "/" in reference else f"{sandbox_name}/{reference}"
 
 
-def standalone_findings(config: ContainerConfig) -> list[Finding]:
+def standalone_findings(config: ContainerConfig) -> list[ConfigIssue]:
     """Check a container config on its own, as `lithos_check --check-container` does."""
     return [*variables.reference_findings(config), *descriptor_findings(config), *_option_findings(config)]
 
@@ -134,7 +134,7 @@ def image_name_problem(image: str, levels: int) -> str | None:
 # --- user and groups must be allowed and mapped by the sandbox --------------------------------------------------------
 
 
-def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[Finding]]:
+def identity(config: ContainerConfig, limits: SandboxConfig) -> tuple[Identity | None, list[ConfigIssue]]:
     """Return the identity of a process, or None with at least one error among the findings."""
     users, groups, uid_map, gid_map = limits.allow_users, limits.allow_groups, limits.uid_map, limits.gid_map
     uid = _chosen(config.user_id, limits.default_user, users)
@@ -161,7 +161,7 @@ def _chosen(wanted: int | None, default: int | None, allowed: Sequence[Span]) ->
 
 def _id_findings(
     kind: str, number: int | None, allowed: Sequence[Span], id_map: Sequence[IdMapEntry], option: OptionPath
-) -> Iterator[Finding]:
+) -> Iterator[ConfigIssue]:
     if number is None:
         yield container((), f"no {kind} id; give `{kind}-id` here or `default-{kind}` in the sandbox")
         return
@@ -176,7 +176,7 @@ def _id_findings(
 # --- options that must fit each other ---------------------------------------------------------------------------------
 
 
-def _kind_findings(entry: ProcessEntry, config: ContainerConfig) -> Iterator[Finding]:
+def _kind_findings(entry: ProcessEntry, config: ContainerConfig) -> Iterator[ConfigIssue]:
     if config.kind not in (entry.kind, "CommandOrDaemon"):
         yield container(
             "kind", f"this is a {config.kind}, the processes file wants a {entry.kind}; `CommandOrDaemon` fits both"
@@ -189,12 +189,12 @@ def has_secrets(config: ContainerConfig) -> bool:
     )
 
 
-def _secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+def _secret_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[ConfigIssue]:
     if has_secrets(config) and limits.secrets_private_key is None:
         yield sandbox((), "there are secrets and no key to decrypt them; add `secrets-private-key`")
 
 
-def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[Finding]:
+def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[ConfigIssue]:
     """Refuse what exceeds the sandbox, naming the line that would allow it."""
     for option in ("writable_root", "pid_1"):
         if getattr(config, option) and not limits.own_ids:
@@ -220,7 +220,7 @@ def _limit_findings(config: ContainerConfig, limits: SandboxConfig) -> Iterator[
             yield container(option, f"the sandbox allows {most}; request less, or set `{line}` in the sandbox")
 
 
-def _option_findings(config: ContainerConfig) -> Iterator[Finding]:
+def _option_findings(config: ContainerConfig) -> Iterator[ConfigIssue]:
     if config.kind == "Daemon" and config.interactive:
         yield container("interactive", "`interactive` is for Commands and is ignored here", warning=True)
     if config.kind == "Command" and config.restart_process_only:
@@ -250,7 +250,7 @@ def _is_on_writable_volume(config: ContainerConfig, path: str) -> bool:
 
 def _probe_findings(
     config: ContainerConfig, held: tuple[Port, ...], entry: ProcessEntry, fill_in: Callable[[str], str]
-) -> Iterator[Finding]:
+) -> Iterator[ConfigIssue]:
     held_ports = {port.address.port for port in held}
     for option, probe in config.probes:
         text = "" if probe.port is None else fill_in(probe.port)

@@ -35,7 +35,7 @@ class SourceFile(Enum):
     CONTAINER = "container"
 
 
-class Finding(Struct, frozen=True):
+class ConfigIssue(Struct, frozen=True):
     """An error, or with `warning` something a person should know."""
 
     file: SourceFile
@@ -44,7 +44,7 @@ class Finding(Struct, frozen=True):
     warning: bool = False
 
 
-class AnonymousVolume(Finding, frozen=True):
+class AnonymousVolume(ConfigIssue, frozen=True):
     """The warning about a volume without a name. A Compose project needs another remedy than the one in `text`."""
 
     @staticmethod
@@ -52,16 +52,16 @@ class AnonymousVolume(Finding, frozen=True):
         return f"volume `{mount_point}` is anonymous: its data is lost when the instance is replaced or moved"
 
 
-def container(path: OptionPath | str, text: str, *, warning: bool = False) -> Finding:
-    return Finding(SourceFile.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
+def container(path: OptionPath | str, text: str, *, warning: bool = False) -> ConfigIssue:
+    return ConfigIssue(SourceFile.CONTAINER, (path,) if isinstance(path, str) else path, text, warning)
 
 
-def processes(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
-    return Finding(SourceFile.PROCESSES, path, text, warning)
+def processes(path: OptionPath, text: str, *, warning: bool = False) -> ConfigIssue:
+    return ConfigIssue(SourceFile.PROCESSES, path, text, warning)
 
 
-def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> Finding:
-    return Finding(SourceFile.SANDBOX, path, text, warning)
+def sandbox(path: OptionPath, text: str, *, warning: bool = False) -> ConfigIssue:
+    return ConfigIssue(SourceFile.SANDBOX, path, text, warning)
 
 
 # --- instances --------------------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from manor.lithos.formats.container import ContainerConfig, Secret, SecretFile, 
 from manor.lithos.formats.field_types import OptionPath
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import has_secrets
-from manor.lithos.validation.results import Finding, container, sandbox
+from manor.lithos.validation.results import ConfigIssue, container, sandbox
 
 KEY_FILE_BYTES_MAX: Final = 65_536
 AGE_KEY: Final = "AGE-SECRET-KEY-1"
@@ -158,7 +158,7 @@ def _as_variable(plain: bytes) -> str:
         raise BadSecret("it is not UTF-8; put it into a !Secrets volume") from None
 
 
-def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = "") -> Iterator[Finding]:
+def secret_findings(config: ContainerConfig, limits: SandboxConfig, role: str = "") -> Iterator[ConfigIssue]:
     """Check that all secrets decrypt. Without permission to read the key file, only warn."""
     if not has_secrets(config) or limits.secrets_private_key is None:
         return

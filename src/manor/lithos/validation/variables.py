@@ -16,7 +16,7 @@ from manor.lithos.formats.container import (
     VariableType,
 )
 from manor.lithos.formats.field_types import OptionPath
-from manor.lithos.validation.results import Finding, container, processes
+from manor.lithos.validation.results import ConfigIssue, container, processes
 
 REFERENCE: Final = re.compile(r"@\{([^}]*)\}")
 NAME_BUILT_IN: Final = "lithos:name"
@@ -56,7 +56,7 @@ def _is_dotted_name(value: str) -> bool:
     return all(_NAME.fullmatch(label) and "-" not in (label[0], label[-1]) for label in value.split("."))
 
 
-def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str) -> Iterator[Finding]:
+def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str) -> Iterator[ConfigIssue]:
     """Check that every declared variable has a valid value. Undeclared values are ignored."""
     for name, kind in config.variables.items():
         if name not in given:
@@ -67,7 +67,7 @@ def value_findings(config: ContainerConfig, given: Mapping[str, str], entry: str
             yield processes((entry, "variables", name), f"variable `{name}`: {problem}")
 
 
-def reference_findings(config: ContainerConfig) -> Iterator[Finding]:
+def reference_findings(config: ContainerConfig) -> Iterator[ConfigIssue]:
     """Yield an error for each unknown reference, and for a `@{lithos:pid}` that does not stand alone."""
     known = {*config.variables, NAME_BUILT_IN, CONFIG_BUILT_IN, AT_SIGN}
     for path, text in _texts(config):

@@ -25,7 +25,7 @@ from manor.lithos.formats.field_types import InstanceName, is_below, normal
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.results import (
     AnonymousVolume,
-    Finding,
+    ConfigIssue,
     HostPath,
     Identity,
     PlannedVolume,
@@ -36,10 +36,10 @@ from manor.lithos.validation.results import (
 
 def planned_volumes(
     config: ContainerConfig, limits: SandboxConfig, who: Identity, name: InstanceName | None = None
-) -> tuple[tuple[PlannedVolume, ...], list[Finding]]:
+) -> tuple[tuple[PlannedVolume, ...], list[ConfigIssue]]:
     """Return all volumes in order of mounting, shorter mount points first."""
     planned: list[PlannedVolume] = []
-    findings: list[Finding] = []
+    findings: list[ConfigIssue] = []
     for key, volume in sorted(config.volumes.items(), key=lambda item: (len(normal(item[0])), item[0])):
         host = None
         if isinstance(volume, Readonly | Persistent):
@@ -116,9 +116,9 @@ def volume_above(planned: tuple[PlannedVolume, ...], path: str, *, or_at: bool =
     return max(found, key=lambda volume: len(volume.mount_point), default=None)
 
 
-def _owner(key: str, volume: Volume, who: Identity) -> tuple[tuple[int, int], list[Finding]]:
+def _owner(key: str, volume: Volume, who: Identity) -> tuple[tuple[int, int], list[ConfigIssue]]:
     """Map a volume's owner to host ids. An unmapped 0 becomes the host's root, which the container cannot act as."""
-    findings: list[Finding] = []
+    findings: list[ConfigIssue] = []
     if not isinstance(volume, Persistent | Statedir | SecretFile):
         return who.on_host, findings
     found = []

@@ -13,10 +13,12 @@ from typing import Final
 
 import msgspec
 
+from manor import findings
 from manor.config.errors import ManorError
 from manor.container.launch import BWRAP, INIT, LaunchFailed, LaunchOptions, launch
 from manor.container.plan import Plan
 from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
+from manor.findings import Severity
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.vagga.build.garbage_collection import ALL_IDS
@@ -30,36 +32,28 @@ from manor.vagga.steps.bases import DEBIAN_KEYRING
 BUILDAH: Final = "buildah, for `!Dockerfile`"  # optional: it does not affect the exit status
 
 
-class Finding(msgspec.Struct, frozen=True):
-    """The result of one check. `remedy` is empty if it passed."""
-
-    what: str
-    works: bool
-    remedy: str = ""
-
-
 @cleanup_on_signal()
 def run_checks(*, as_json: bool) -> int:
     """Print the findings. Returns 0, or 121 if something required is missing."""
-    findings = [_run_check(what, check) for what, check in CHECKS.items()]
+    results = [_run_check(what, check) for what, check in CHECKS.items()]
+    rows = [{"what": one.at, "works": one.severity is Severity.PASSED, "remedy": one.message} for one in results]
     if as_json:
-        print(msgspec.json.format(msgspec.json.encode(findings)).decode())
+        print(msgspec.json.format(msgspec.json.encode(rows)).decode())
     else:
-        for finding in findings:
-            print(
-                f"{'ok' if finding.works else 'MISSING':8}{finding.what}{': ' * bool(finding.remedy)}{finding.remedy}"
-            )
-    return 0 if all(finding.works or finding.what == BUILDAH for finding in findings) else 121
+        for row in rows:
+            print(f"{'ok' if row['works'] else 'MISSING':8}{row['what']}{': ' * bool(row['remedy'])}{row['remedy']}")
+    return 121 if any(finding.is_failure for finding in results) else 0
 
 
-def _run_check(what: str, check: Callable[[], None]) -> Finding:
+def _run_check(what: str, check: Callable[[], None]) -> findings.Finding:
+    severity = Severity.WARNING if what == BUILDAH else Severity.ERROR
     try:
         check()
     except (ManorError, LaunchFailed) as error:
-        return Finding(what, False, str(error))
+        return findings.Finding(severity, str(error), what)
     except OSError as error:
-        return Finding(what, False, describe_os_error(error))
-    return Finding(what, True)
+        return findings.Finding(severity, describe_os_error(error), what)
+    return findings.Finding(Severity.PASSED, "", what)
 
 
 def _program(path: str, package: str) -> Callable[[], None]:

@@ -17,13 +17,14 @@ from manor.deployment.change import confirm_plans, new_versions, verify_plans, w
 from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.execute.rollback import request_rollback
 from manor.deployment.execute.verifier import verify_goals, wait_for_services
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.goal import Goal
 from manor.deployment.plan.requests import Change, make_plans
 from manor.deployment.plan.review import present_plans
 from manor.deployment.plan.steps import Plan
 from manor.deployment.session import CallbackDisplay, Session
+from manor.findings import Finding, Severity
 from manor.http.client import Client
 from manor.model.responses import RoleInfo
 from manor.model.views.services import ServiceStatus

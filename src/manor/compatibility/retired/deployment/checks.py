@@ -25,13 +25,14 @@ from manor.deployment.assemble.sandbox_check import check_declarable, is_declara
 from manor.deployment.assemble.shipped_notices import check_shipped_files
 from manor.deployment.assemble.unknown_accounts import check_accounts
 from manor.deployment.assemble.volume_notices import ExpectedVolumes, check_built_volumes, check_expected_volumes
-from manor.deployment.findings import Finding, Review, Severity
+from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.review import check_manual_counts
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import routes_of
+from manor.findings import Finding, Severity
 from manor.http.client import Client
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.release import ReleaseSpec

@@ -46,7 +46,7 @@ class _Measurement(NamedTuple):
     refusing: str | None = None
 
 
-class _Finding(NamedTuple):
+class _Judgement(NamedTuple):
     service: str | None
     reason: str
     standing: rule.Standing
@@ -159,7 +159,7 @@ def _shown(evidence: Sequence[Evidence]) -> list[Evidence]:
     return ranked[:_EVIDENCE_MAX]
 
 
-def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) -> _Finding | None:
+def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) -> _Judgement | None:
     findings = list(_findings(role, watch, measured))
     exhausts_memory = any(evidence.new.oom_kills >= rule.CRASHES_MIN for evidence in measured.evidence)
     confirmed = next((finding for finding in findings if finding.standing == "confirmed"), None)
@@ -180,7 +180,7 @@ def _confirmed_finding(role: RoleRound, watch: Watch, measured: _Measurement) ->
     return None
 
 
-def _findings(role: RoleRound, watch: Watch, measured: _Measurement) -> Iterator[_Finding]:
+def _findings(role: RoleRound, watch: Watch, measured: _Measurement) -> Iterator[_Judgement]:
     waited_ms = role.now - (watch.step_ts or role.now)
     by_time: rule.Standing = "confirmed" if waited_ms >= rule.CONFIRM_AFTER_MS else "open"
     exposure = _exposure(role)
@@ -189,16 +189,16 @@ def _findings(role: RoleRound, watch: Watch, measured: _Measurement) -> Iterator
         later = measured.since_suspicion.get(service, Counts())
         if reason := _judge_crashes(role, watch, evidence):
             still_crashes = later.crashes > 0 or role.is_down(service)
-            yield _Finding(service, reason, by_time if still_crashes else "open")
+            yield _Judgement(service, reason, by_time if still_crashes else "open")
         if reason := rule.judge_errors(evidence, watch.baseline.just_before.get(service, Counts()), exposure):
-            yield _Finding(service, reason, rule.review_errors(evidence.old, later, waited_ms, exposure))
+            yield _Judgement(service, reason, rule.review_errors(evidence.old, later, waited_ms, exposure))
         if _has_hung(role, watch, evidence):
             still_hangs = service in watch_queries.hanging_daemons(role, watch.step_ts, [HUNG])
             recovery: rule.Standing = "dismissed" if waited_ms >= rule.DISMISS_AFTER_MS else "open"
             reason = f"{service} hangs: a page that used to be fast has not responded since the release"
-            yield _Finding(service, reason, by_time if still_hangs else recovery)
+            yield _Judgement(service, reason, by_time if still_hangs else recovery)
     if role.state.update is None and (reason := why_unhealthy(role)):
-        yield _Finding(None, reason, by_time)
+        yield _Judgement(None, reason, by_time)
 
 
 def _has_hung(role: RoleRound, watch: Watch, evidence: Evidence) -> bool:
@@ -257,7 +257,7 @@ def _predict(role: RoleRound, watch: Watch) -> None:
     watch.verdict = replace(watch.verdict, only_reports=only_reports, only_reports_because=reason)
 
 
-def _react(role: RoleRound, watch: Watch, finding: _Finding, evidence: Sequence[Evidence]) -> None:
+def _react(role: RoleRound, watch: Watch, finding: _Judgement, evidence: Sequence[Evidence]) -> None:
     """Roll back a release that is clearly worse, or report it."""
     if not confirm_by_observation(role, watch):
         return

@@ -1,5 +1,6 @@
 """Test the premise of a command that gives up a copy or a node against the evidence. No I/O.
 
+A finding that contradicts the premise is an error, or a hazard if the operator may go on all the same.
 `start_plan.py` does the same for `manor node start-services`.
 """
 
@@ -8,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
-import msgspec
-
 from manor.client.tables import span_ms
+from manor.findings import Finding, Severity
 from manor.model.names import name_instance, name_nodes
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.removal_plan import ClusterView
@@ -18,15 +18,6 @@ from manor.volume_operations.evidence import Contact, Evidence
 from manor.volumes.policy.copies import left_at
 from manor.volumes.space import format_size
 from manor.volumes.stale_writes import CLOCK_SKEW_MS
-
-
-class Finding(msgspec.Struct, frozen=True):
-    """One fact for the operator. It contradicts the premise if it has a refusal."""
-
-    text: str
-    is_warning: bool = False
-    refusal: str | None = None  # what to do instead
-    yields_to_consent: bool = False  # the operator may go on all the same
 
 
 def _describe_copy(evidence: Evidence, key: str) -> str:
@@ -48,7 +39,11 @@ def _describe_copy(evidence: Evidence, key: str) -> str:
 
 def describe_copies(evidence: Evidence, keys: Collection[str]) -> list[Finding]:
     """Return a finding for each copy that the node could examine."""
-    return [Finding(_describe_copy(evidence, key)) for key in sorted(keys) if evidence.copy_of(key) is not None]
+    return [
+        Finding(Severity.NOTICE, _describe_copy(evidence, key))
+        for key in sorted(keys)
+        if evidence.copy_of(key) is not None
+    ]
 
 
 def check_copies_lost(
@@ -64,29 +59,31 @@ def check_copies_lost(
     node = evidence.node
     if not evidence.is_running:
         risk = f"unless it is off, it may take writes to {', '.join(targets)} that are then lost"
-        yield Finding(evidence.obstacle) if is_member else Finding(f"{evidence.obstacle}; {risk}", is_warning=True)
+        if is_member:
+            yield Finding(Severity.NOTICE, evidence.obstacle)
+        else:
+            yield Finding(Severity.WARNING, f"{evidence.obstacle}; {risk}")
         return
     for key, target in sorted(targets.items()):
         found = _describe_copy(evidence, key)
         copy = evidence.copy_of(key)
         is_rescued = copy is not None and not copy.users and source.rstrip("/") == f"{node}:{copy.path}"
         if is_member or is_rescued or evidence.lacks(key):
-            yield Finding(found)
+            yield Finding(Severity.NOTICE, found)
             continue
-        remedy = f"to keep its writes, bring {node} back into the cluster instead (`manor doctor`)"
+        alternative = f"to keep its writes, bring {node} back into the cluster instead (`manor doctor`)"
         if copy is not None:
             load = f"manor volumes load {key} {node}:{copy.path} --node {target}"
-            remedy += f", or run `systemctl stop lithos` there, and then `{load}`"
-        yield Finding(f"{node} is cut off from the cluster, but running: {found}", is_warning=True)
-        yield Finding(
-            remedy, refusal=f"switch {node} off and repeat this, or give up its copy with --yes", yields_to_consent=True
-        )
+            alternative += f", or run `systemctl stop lithos` there, and then `{load}`"
+        remedy = f"switch {node} off and repeat this, or give up its copy with --yes"
+        yield Finding(Severity.HAZARD, f"{node} is cut off from the cluster, but running: {found}", remedy=remedy)
+        yield Finding(Severity.NOTICE, alternative)
 
 
 def check_copy_exists(evidence: Evidence, key: str, *, is_needed: bool) -> list[Finding]:
     """Premise of a promotion: the node has the copy. The other stale copies are described for comparison."""
     if is_needed and evidence.lacks(key):
-        return [Finding(_describe_copy(evidence, key), refusal="`manor volumes` lists the copies")]
+        return [Finding(Severity.ERROR, _describe_copy(evidence, key), remedy="`manor volumes` lists the copies")]
     return describe_copies(evidence, [key])
 
 
@@ -102,9 +99,11 @@ def check_nodes_gone(view: ClusterView, nodes: Sequence[Evidence], leaders: Mapp
     could_lead = 2 * (len(view.nodes) - len(view.running)) > len(view.nodes)
     if leaders:
         node = min(leaders)
-        yield Finding(f"the majority is not lost: {node} has a leader, {leaders[node]}", refusal=remedy)
+        yield Finding(Severity.ERROR, f"the majority is not lost: {node} has a leader, {leaders[node]}", remedy=remedy)
     elif could_lead and 2 * (len(view.running) + len(running)) > len(view.nodes):
-        yield Finding(f"the majority is not lost: {name_nodes(names, 'is', 'are')} only cut off", refusal=remedy)
+        yield Finding(
+            Severity.ERROR, f"the majority is not lost: {name_nodes(names, 'is', 'are')} only cut off", remedy=remedy
+        )
 
 
 def _check_node_gone(view: ClusterView, evidence: Evidence) -> Iterator[Finding]:
@@ -112,17 +111,17 @@ def _check_node_gone(view: ClusterView, evidence: Evidence) -> Iterator[Finding]
     keys = local_volumes(view, node)
     if not evidence.is_running:
         risk = f"; unless it is off, it may take writes to {', '.join(keys)} that are then lost" if keys else ""
-        yield Finding(f"{evidence.obstacle}{risk}", is_warning=bool(keys))
+        yield Finding(Severity.WARNING if keys else Severity.NOTICE, f"{evidence.obstacle}{risk}")
         return
     if evidence.contact is Contact.BARE:
-        yield Finding(f"{node} responds over SSH, but {evidence.obstacle}")
+        yield Finding(Severity.NOTICE, f"{node} responds over SSH, but {evidence.obstacle}")
         return
-    yield Finding(f"{node} is cut off from the cluster, but running, and so may its containers be", is_warning=True)
+    yield Finding(Severity.WARNING, f"{node} is cut off from the cluster, but running, and so may its containers be")
     remedy = f"bring {node} back into the cluster (`manor doctor`), or switch it off and repeat this"
     if view.has_majority:
         remedy += f", or give up its data with `manor node remove {node} --abandon-volumes`"
     for key in keys:
-        yield Finding(_describe_copy(evidence, key), refusal=None if evidence.lacks(key) else remedy)
+        yield _refuse_copy(evidence, key, remedy)
 
 
 def check_nothing_left(view: ClusterView, evidence: Evidence, *, abandons_volumes: bool) -> Iterator[Finding]:
@@ -133,9 +132,13 @@ def check_nothing_left(view: ClusterView, evidence: Evidence, *, abandons_volume
         f"or give up its data with `manor node remove {node} --abandon-volumes`"
     )
     for key in local_volumes(view, node):
-        yield Finding(
-            _describe_copy(evidence, key), refusal=None if abandons_volumes or evidence.lacks(key) else remedy
-        )
+        yield _refuse_copy(evidence, key, remedy, is_given_up=abandons_volumes)
+
+
+def _refuse_copy(evidence: Evidence, key: str, remedy: str, *, is_given_up: bool = False) -> Finding:
+    if is_given_up or evidence.lacks(key):
+        return Finding(Severity.NOTICE, _describe_copy(evidence, key))
+    return Finding(Severity.ERROR, _describe_copy(evidence, key), remedy=remedy)
 
 
 def local_volumes(view: ClusterView, node: str) -> list[str]:
@@ -151,9 +154,11 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
     promote = f"manor volumes promote {key} {node}"
     if not volume.replicated and (volume.lost or (live is not None and live.lacks(key))):
         remedy = f"use it with `{promote}`, or first fill the volume with `manor volumes load {key} SOURCE --node NODE`"
-        is_last = volume.protection.full_backup_ts is None and volume.copies == [node]
-        text = f"the live copy of {key} on {volume.node} is lost, and {'no full' if is_last else 'only a'} backup"
-        yield Finding(f"{text} or other copy would be left", is_warning=True, refusal=remedy if is_last else None)
+        lost = f"the live copy of {key} on {volume.node} is lost"
+        if volume.protection.full_backup_ts is None and volume.copies == [node]:
+            yield Finding(Severity.ERROR, f"{lost}, and no full backup or other copy would be left", remedy=remedy)
+        else:
+            yield Finding(Severity.WARNING, f"{lost}, and only a backup or other copy would be left")
     if copy is None:
         return
     departure = left_at(pin, node)
@@ -161,12 +166,13 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
         label = PurePosixPath(copy.path).with_name(".labels") / PurePosixPath(copy.path).name
         load = f"manor volumes load {key} {node}:{copy.path}"
         yield Finding(
+            Severity.ERROR,
             f"the copy of {key} on {node} is newer than the live one: the cluster has missed a move or a restore",
-            refusal=f"use it with `{load}`, or to delete it all the same, first delete {label} there",
+            remedy=f"use it with `{load}`, or to delete it all the same, first delete {label} there",
         )
     elif departure is not None and copy.written_ts > departure + CLOCK_SKEW_MS:
         text = f"{key} was written to on {node} after it had left that node, and the live copy lacks those writes"
-        yield Finding(f"{text}; take what you need from {copy.path} first", is_warning=True)
+        yield Finding(Severity.WARNING, text, remedy=f"take what you need from {copy.path} first")
 
 
 def check_copies_unused(evidence: Evidence, keys: Collection[str]) -> Iterator[Finding]:
@@ -176,4 +182,4 @@ def check_copies_unused(evidence: Evidence, keys: Collection[str]) -> Iterator[F
         copy = evidence.copy_of(key)
         if copy is not None and copy.users:
             remedy = f"bring {node} back into the cluster (`manor doctor`), or switch it off and repeat this"
-            yield Finding(f"{node} is cut off from the cluster, but still uses {key}", refusal=remedy)
+            yield Finding(Severity.ERROR, f"{node} is cut off from the cluster, but still uses {key}", remedy=remedy)

@@ -1,0 +1,122 @@
+"""What a check finds, and the one place that prints it: as a line, in a table, or as JSON.
+
+Only an error that ends a command starts with the command's name. A warning starts with `warning:`.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
+from typing import Final
+
+import msgspec
+
+from manor.config.errors import ManorError, visible
+
+
+class Severity(Enum):
+    NOTICE = auto()
+    WARNING = auto()
+    # A warning of the Compose compiler. It goes to standard error, like the compiler's errors.
+    DIAGNOSTIC = auto()
+    # A likely mistake, which the user may accept.
+    HAZARD = auto()
+    ERROR = auto()
+    # An error that is an outage, as in `manor status`.
+    CRITICAL = auto()
+    PASSED = auto()
+
+
+# The word for each severity in a table, which scripts also read as `verdict`.
+_VERDICTS: Final = {Severity.PASSED: "ok", Severity.ERROR: "lacking", Severity.CRITICAL: "lacking"}
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A result of a check. `at` is what it is about, such as a project, a node or a position in a file."""
+
+    severity: Severity
+    message: str
+    at: object = None
+    remedy: str = ""
+
+    def __str__(self) -> str:
+        place = "" if self.at is None else f"{self.at}: "
+        label = "warning: " if self.severity in (Severity.WARNING, Severity.HAZARD) else ""
+        return f"{place}{label}{_with_remedy(self)}"
+
+    @property
+    def is_failure(self) -> bool:
+        return self.severity in (Severity.ERROR, Severity.CRITICAL)
+
+
+class FindingLine(str):
+    """A finding's line. Any `say` prints it as text, and a display for scripts adds its `fields`."""
+
+    fields: dict[str, str]
+
+
+def line_of(finding: Finding) -> str:
+    line = FindingLine(finding)
+    line.fields = _fields_of(finding)
+    return line
+
+
+def warning_line(message: str, remedy: str = "", *, at: object = None) -> str:
+    return line_of(Finding(Severity.WARNING, message, at, remedy))
+
+
+def warn(message: str, remedy: str = "", *, say: Callable[[str], None] | None = None) -> None:
+    """Print a warning, by default on standard error."""
+    line = warning_line(message, remedy)
+    if say is None:
+        print(f"{line}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
+    else:
+        say(line)
+
+
+def report_findings(
+    findings: Iterable[Finding], say: Callable[[str], None], error: type[ManorError] = ManorError
+) -> str | None:
+    """Print all findings, and then raise `error` with the remedy of the first error.
+
+    Return the refusal for a script without `--yes` if there is only a hazard, which the operator may accept; else None.
+    """
+    refusals: dict[Severity, str] = {}
+    for finding in findings:
+        is_refused = finding.severity in (Severity.ERROR, Severity.HAZARD)
+        if is_refused:
+            refusals.setdefault(finding.severity, f"nothing was changed; {finding.remedy}")
+        say(visible(line_of(msgspec.structs.replace(finding, remedy="") if is_refused else finding)))
+    if Severity.ERROR in refusals:
+        raise error(refusals[Severity.ERROR])
+    return refusals.get(Severity.HAZARD)
+
+
+def print_findings(findings: Sequence[Finding], *, as_json: bool) -> None:
+    """Print a table with a row for each finding, or a JSON list."""
+    rows = [
+        {"what": str(finding.at), "verdict": _VERDICTS.get(finding.severity, "warning"), "text": _with_remedy(finding)}
+        | _fields_of(finding)
+        for finding in findings
+    ]
+    if as_json:
+        import json  # most commands start without it
+
+        print(json.dumps(rows))
+        return
+    width = max(len(row["what"]) for row in rows)
+    for finding, row in zip(findings, rows, strict=True):
+        label = "critical" if finding.severity is Severity.CRITICAL else row["verdict"]
+        print(f"{label:<8} {row['what']:<{width}} {row['text']}")
+
+
+def _fields_of(finding: Finding) -> dict[str, str]:
+    return {"severity": finding.severity.name.lower(), "message": finding.message, "remedy": finding.remedy}
+
+
+def _with_remedy(finding: Finding) -> str:
+    if not finding.remedy:
+        return finding.message
+    is_sentence = finding.remedy[0].isupper()  # as the remedy of a cluster's problem is
+    return f"{finding.message}{'.' if is_sentence else ';'} {finding.remedy}"
