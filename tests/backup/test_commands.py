@@ -39,7 +39,7 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     cluster = SimpleNamespace(file=SimpleNamespace(hosts=[host]), any_agent=lambda: None)
     transfer = VolumeAccess(cluster, None, lines.append)
     options = SimpleNamespace(name="shop", project_name=None)
-    context = SimpleNamespace(cluster=cluster, agent=None, options=options, warn=lines.append)
+    context = SimpleNamespace(cluster=cluster, agent=None, options=options, note=print, report_error=lines.append)
 
     def lacking():
         for key, newest in report_backups(NodeBackups(volumes=node.statuses()), keys).newest.items():  # as the leader

@@ -175,7 +175,7 @@ def test_releases_show_changes_and_evidence(manor):
 
 def test_releases_tell_what_became_of_each_on_an_older_node(manor):
     manor.responses["/v1/releases/shop/history"] = Refused("no such route", 404, {})
-    listing, _, warning = manor("releases --json")[1].partition("manor releases: ")
+    listing, _, warning = manor("releases --json")[1].partition("warning: ")
     assert "too old to tell changes and verdicts" in warning
     found = [(one["version"], one["result"], one["reason"]) for one in json.loads(listing)]
     assert found == [("v3", "current", None), ("v2", "failed", "crashed"), ("v1", "replaced", None)]
@@ -247,7 +247,7 @@ def test_a_project_that_also_runs_locally_is_not_confused_with_the_clusters(mano
     monkeypatch.setattr(BackgroundRun, "state", lambda _: state)
     monkeypatch.setattr(BackgroundRun, "is_running", lambda _: True)
     assert manor("ps -q --local") == (0, "web\n")
-    assert manor("ps -q")[1].startswith("db\nweb\nmanor ps: using the cluster `live`")
+    assert manor("ps -q")[1].startswith("db\nweb\nusing the cluster `live`")
     status, output = manor("down -v --yes")
     assert status == 2 and "choose with --local or `--cluster live`" in output
     for words in ("stop", "kill", "restart", "exec web ls", "run web ls"):

@@ -167,7 +167,7 @@ def test_a_misspelt_name_gets_one_line(nodes, run, tmp_path, monkeypatch, capsys
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: shop\nservices: {web: {image: a}}")
     nodes["a"].page = refuse
-    assert run("web")[1] == "manor logs: a: its output is missing: no such role\n"
+    assert run("web")[1] == "warning: a: its output is missing: no such role\n"
     nodes["b"].page = refuse
     assert logs.logs(["wbe"]) == 1
     (line,) = capsys.readouterr().err.splitlines()

@@ -1,11 +1,13 @@
 """When the deletion of a volume leaves the pool alone."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
+from manor.findings import warn
 from manor.model.responses import Caller
 from manor.model.schedule_parts import Schedule
 from manor.model.views.storage import ReplicatedVolume
@@ -36,7 +38,9 @@ def test_without_ceph_only_an_ordinary_volume_is_deleted(monkeypatch):
     monkeypatch.setattr(remove, "fetch_storage", lambda agent: storage)
     calls = []
     agent = SimpleNamespace(get=decoding(lambda _: ADMIN))
-    transfer = SimpleNamespace(agent=agent, on_node=lambda *call: calls.append(call), say=calls.append)
+    transfer = SimpleNamespace(
+        agent=agent, on_node=lambda *call: calls.append(call), warn=partial(warn, say=calls.append)
+    )
 
     with pytest.raises(ManorError, match=r"nothing was changed.*no monitor responds"):
         remove.VolumeRemoval(transfer, "shop/data", stays_pinned=False).check([], forgets=True)

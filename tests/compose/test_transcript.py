@@ -66,7 +66,7 @@ COMMANDS = (
 
 INTERNAL = re.compile(r"vagga|skopeo|cmd\.|\w-[ab]\.\d|report|majority", re.IGNORECASE)
 PROGRESS = re.compile(
-    r"(manor [a-z ]+: )?waiting for "
+    r"waiting for "
     r"|shop: (waits for|rolling back to) "
     r"|(db|web): (starting|not ready yet|failing|restarted) on "
     r"|migrate: running"

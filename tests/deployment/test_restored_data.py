@@ -1,5 +1,6 @@
 """`manor deploy` runs the jobs on data that was replaced, although nothing else has changed."""
 
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,6 +12,7 @@ from manor.backup.restore_records import restored_releases
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
 from manor.deployment.execute import migrations
+from manor.findings import warn
 from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.load import LoadPlan
 from manor.volumes.pin import OffSiteBackup
@@ -88,7 +90,13 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
     monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes={"node2"}))
     monkeypatch.setattr(volumes, "confirm_and_fence", decline)
-    access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={}, remote=None)
+    access = SimpleNamespace(
+        schedule=lambda: shop.cluster.view().schedule,
+        say=print,
+        warn=partial(warn, say=print),
+        set_fences={},
+        remote=None,
+    )
     with pytest.raises(ManorError, match="not confirmed"):
         getattr(volumes.Volumes(access), command)(SimpleNamespace(name=DATA, file=None, node="node2", yes=False))
     output = "".join(capsys.readouterr())

@@ -230,7 +230,7 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
 
     def run(name):
         project, options = SimpleNamespace(services=lambda names: ("shop", names)), SimpleNamespace(names=[name])
-        context = SimpleNamespace(project=project, options=options, agent=port_taken, warn=warnings.append)
+        context = SimpleNamespace(project=project, options=options, agent=port_taken, note=warnings.append)
         context.connection = Connection(port_taken)
         context.is_running = lambda _: False
         restart._run(context)
@@ -238,7 +238,7 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
     run("db")
     with pytest.raises(DeployFailed, match="no node serves port 8000 of shop/web: on a, in use"):
         run("web")
-    assert warnings == ["shop/db: taken"]
+    assert warnings == ["warning: shop/db: taken"]
 
 
 def test_a_new_protection_of_a_route_must_be_in_force():

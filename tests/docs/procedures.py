@@ -61,7 +61,7 @@ class Computer:
     def follow(self, heading, *, answer=None, status=0):
         """Run all commands below a heading, and return the output of each, without the waits of a busy machine."""
         results = [self.run(line, answer=answer, status=status) for line in read_procedures()[heading]]
-        return [done.stdout + re.sub(r"(?m)^(manor [a-z ]+: )?waiting for .*\n", "", done.stderr) for done in results]
+        return [done.stdout + re.sub(r"(?m)^waiting for .*\n", "", done.stderr) for done in results]
 
     def run(self, line, *, answer=None, status=0):
         """Run a line in a shell. With `answer`, its input is a terminal. A `status` of None accepts any."""

@@ -112,7 +112,7 @@ def kill_without_verwalter(operator):
     compose.write_text(COMPOSE)
     options = {"cwd": operator.directory, "env": operator.environment, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen(["manor", "kill", "db"], **options) as kill:
-        assert "manor kill: waiting for manor to respond on node3\n" in kill.stderr
+        assert "waiting for manor to respond on node3\n" in kill.stderr
         assert operator.cluster.file("node3", "/var/lib/manor/volumes/shop/data/starts").read_text() == starts
         operator.cluster.run("node3", "systemctl", "start", "verwalter")
         errors = kill.stderr.read()

@@ -20,6 +20,7 @@ from msgspec import Struct
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
+from manor.findings import warn
 from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -70,14 +71,14 @@ class Context:
         """Requests that are retried, and waits, through `agent`."""
         from manor.client.connection import Connection
 
-        return Connection(self.agent, self.warn)
+        return Connection(self.agent, self.note)
 
     def is_running(self, node: str) -> bool:
         """Return whether a node responds over SSH."""
         from manor.volume_operations.access import VolumeAccess
         from manor.volume_operations.evidence import probe
 
-        return probe(node, VolumeAccess(self.cluster, self.agent, self.warn).remote, self.warn).is_running
+        return probe(node, VolumeAccess(self.cluster, self.agent, self.note).remote, self.note).is_running
 
     @cached_property
     def project(self) -> ProjectSelection:
@@ -103,7 +104,15 @@ class Context:
         else:
             print_rows(header, rows)
 
+    def note(self, text: str) -> None:
+        """Print a line that is no result, such as what the command waits for."""
+        print(f"{text}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
+
     def warn(self, text: str) -> None:
+        warn(text)
+
+    def report_error(self, text: str) -> None:
+        """Print a cause of the command's failure. Only those start with its name."""
         print(f"{self._parser.prog}: {text}", file=sys.stderr)
 
     def usage_error(self, text: str) -> NoReturn:
@@ -207,7 +216,7 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
             from manor.client.clocks import describe_wrong_clock
 
             if (cause := describe_wrong_clock(context.agent)) is not None:
-                context.warn(cause)
+                context.report_error(cause)
         raise
 
 

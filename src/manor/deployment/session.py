@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from manor.client.connection import Connection
 from manor.delivery.progress import Display, LinesDisplay
+from manor.findings import warn
 from manor.provision.clusters import Cluster
 
 
@@ -28,10 +29,7 @@ class Session:
         self.connection.say = self.note
 
     def warn(self, text: str) -> None:
-        if self.to_stderr is None:
-            self.display.say(f"warning: {text}")
-        else:
-            self.to_stderr(text)
+        warn(text, say=self.note)
 
     def note(self, text: str) -> None:
         """Show a line that is no result, such as what the command waits for."""

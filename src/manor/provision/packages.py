@@ -16,6 +16,7 @@ from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
 from manor.delivery import build_protocol
 from manor.delivery.progress import Display
+from manor.findings import warn
 from manor.packaging.archive import read_control
 from manor.packaging.deb import build_package, package_path
 from manor.packaging.sources import cache_directory, package_version
@@ -129,7 +130,7 @@ def install_ingress(remote: Remote, package: Package, display: Display) -> bool:
     try:
         _install_by_name(remote, INGRESS_PACKAGES, can_download=_can_download_for(package))
     except RemoteFailed as error:
-        display.say(f"warning: {error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}")
+        warn(f"{error}; published ports and domains need {' and '.join(INGRESS_PACKAGES)}", say=display.say)
         return False
     return True
 

@@ -26,6 +26,7 @@ from manor.client.wait import Done, Waiting, poll
 from manor.config.errors import visible
 from manor.config.program_errors import last_errors
 from manor.delivery.progress import Display
+from manor.findings import warning_line
 from manor.http.client import ClientError
 from manor.lithos.self_test.protocol import Check, CheckResult, Describe, Outcome, Probe, Request, Result, Start, View
 from manor.model.names import name_nodes
@@ -60,7 +61,7 @@ def prove_nodes(cluster: Cluster, hosts: Sequence[Host], display: Display) -> No
         if finding.outcome is Outcome.FAILED:
             failures.append(line)
         else:
-            display.say(f"{'warning' if finding.outcome is Outcome.WARNING else 'note'}: {line}")
+            display.say(warning_line(line) if finding.outcome is Outcome.WARNING else f"note: {line}")
     if failures:
         raise SetupFailed("\n".join([*failures, f"`manor doctor --cluster {cluster.name}` repeats this self-test"]))
 

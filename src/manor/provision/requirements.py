@@ -17,6 +17,7 @@ import msgspec
 from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.container.requirements import KERNEL_LEAST
 from manor.delivery.progress import Display
+from manor.findings import warn
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.errors import refuse_if
 from manor.provision.remote import Remote
@@ -120,7 +121,7 @@ def refuse_unmet(found: Iterable[Unmet], display: Display, *, runs_compose: bool
         if unmet.need is Need.ALWAYS or (unmet.need is Need.COMPOSE and runs_compose):
             problems.append(unmet.text)
         else:
-            display.say(f"warning: {unmet.text}")
+            warn(unmet.text, say=display.say)
     refuse_if(problems)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.client.changes import made
+from manor.findings import warn
 from manor.lithos.process_config import SandboxConfig
 from manor.lithos.validation.capabilities import explain_no_effect
 from manor.model.allowances import Allowances, format_memory, format_ports
@@ -41,7 +42,7 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
     in_parallel(lambda login: _write(cluster, login, role, changes[login]), changes)
     say(f"changed {file} on {', '.join(changes)}" if changes else f"the sandbox of {role} already allows this")
     for warning in sorted(warnings):
-        say(f"warning: {warning}")
+        warn(warning, say=say)
     if changes and needed.set_id:
         say(f"set-id programs work from the next deployment of {role}")
 

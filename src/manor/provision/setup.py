@@ -16,6 +16,7 @@ from pathlib import Path
 import msgspec
 
 from manor.delivery.progress import Display
+from manor.findings import warn
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.model.limits import NODES_MAX
 from manor.packaging.targets import MACHINES, Target
@@ -202,7 +203,7 @@ class _Setup:
         if not any(addresses.ipv6_problems(members)):
             refuse_if(problems)
         for problem in problems:
-            self.display.say(f"warning: {problem}")
+            warn(problem, say=self.display.say)
         known = {host.name: host.address for host in self.cluster.file.hosts}
         if chosen := [f"{node.name} {node.address}" for node in self.facts if node.address != known.get(node.name)]:
             self.display.say(f"cluster addresses: {', '.join(chosen)}")
@@ -221,16 +222,16 @@ class _Setup:
         for login in survey.dropped:
             say(f"{login} is no longer in the cluster; `manor setup {login}` adds it again")
         for name, reason in survey.unlisted.items():
-            say(f"warning: {reason}; {name} is left as it is until you name it in `manor setup`")
+            warn(f"{reason}; {name} is left as it is until you name it in `manor setup`", say=say)
         if is_rotating(self.record):
-            say("warning: a key rotation is unfinished; run `manor key rotate`")
+            warn("a key rotation is unfinished", "run `manor key rotate`", say=say)
 
     def _warn_about_downgrade(self) -> None:
         names = ", ".join(sorted({entry.name for entry in live_tokens(self.record) if entry.limit_reads}))
         if names and any(
             node.package and is_downgrade(node.package, self.packages[node.login].version) for node in self.facts
         ):
-            self.display.say(f"warning: a release that cannot limit a token's reads disables these tokens: {names}")
+            warn(f"a release that cannot limit a token's reads disables these tokens: {names}", say=self.display.say)
 
     def _choose_etc(self, settings: Settings) -> EtcFiles | None:
         file = self.cluster.file
@@ -254,7 +255,8 @@ class _Setup:
             self.record = with_tokens(self.record, saved)
         elif saved:
             names = ", ".join(entry.name for entry in saved)
-            self.display.say(f"warning: the nodes do not have the saved tokens {names}; `manor token create` adds one")
+            text = f"the nodes do not have the saved tokens {names}"
+            warn(text, "`manor token create` adds one", say=self.display.say)
         self.record, name = local_copy.with_personal_token(self.cluster, self.record)
         if name is not None and self.survey.record is not None:
             self.display.say(f"created the token {name} for this computer")
@@ -319,7 +321,8 @@ class _Setup:
                 with contextlib.suppress(SetupFailed):  # the first error is the one to report
                     wireguard.remove_mesh(cluster, self.logins)
                 raise
-            self.display.say(f"{error}\nwarning: WireGuard does not work, so setup continues without encryption")
+            self.display.say(str(error))
+            warn("WireGuard does not work, so setup continues without encryption", say=self.display.say)
         wireguard.remove_mesh(cluster, self.logins)
         cluster.file.wireguard_network = None
         self._check_addresses()
@@ -376,9 +379,10 @@ class _Setup:
 
     def _warn_about_absent_members(self) -> None:
         for name, reason in self.survey.unreachable.items():
-            self.display.say(
-                f"warning: {reason}; {name} is down and is left out. Run `manor setup` again when it is back, "
-                f"or `manor node forget {name}`"
+            warn(
+                f"{reason}; {name} is down and is left out",
+                f"Run `manor setup` again when it is back, or `manor node forget {name}`",
+                say=self.display.say,
             )
 
     def _warn_about_lost_backup_settings(self) -> None:
@@ -387,9 +391,10 @@ class _Setup:
         Only the nodes had the settings, so this computer cannot tell whether backups were enabled.
         """
         if self._has_lost_record:
-            self.display.say(
-                "warning: no node has this cluster's earlier settings, so off-site backups are off; "
-                "if you had any, run `manor backup enable REPOSITORY --key-file FILE`, and then `manor backup restore`"
+            warn(
+                "no node has this cluster's earlier settings, so off-site backups are off",
+                "if you had any, run `manor backup enable REPOSITORY --key-file FILE`, and then `manor backup restore`",
+                say=self.display.say,
             )
 
     def _report(self, hosts: Sequence[Host], *, changed: bool) -> None:
@@ -401,7 +406,7 @@ class _Setup:
         self._warn_about_lost_backup_settings()
         self._warn_about_absent_members()
         if not self.record.network.no_encrypt and (warning := addresses.clear_text_warning(hosts)):
-            display.say(f"warning: {warning}")
+            warn(warning, say=display.say)
         if limits := fault_tolerance(len(self.cluster.file.hosts)):
             display.say(f"note: {limits}")
         has_etc = bool(self.etc) or any(state.has_etc for state in self.states.values())

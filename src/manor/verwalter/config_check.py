@@ -11,6 +11,7 @@ from typing import Final
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import ConfigError, load_file
+from manor.findings import warn
 from manor.model.declaration import Declaration
 from manor.verwalter.metadata import read_tree
 from manor.verwalter.query_check import promql_problems
@@ -29,7 +30,7 @@ def check(config_dir: Path, settings_file: Path | None) -> int:
     for problem in problems:
         print(problem, file=sys.stderr)
     for warning in warnings(config_dir):
-        print(f"warning: {warning}", file=sys.stderr)
+        warn(warning)
     return PROBLEMS if problems else 0
 
 

@@ -27,6 +27,7 @@ from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import require_attached
 from manor.features import Feature
+from manor.findings import warn
 from manor.http.client import Client
 from manor.model.actions import ActionResult
 from manor.model.cluster_actions import CheckVolumeMove, LockVolume, RenewVolumeLock, UnlockVolume, VolumeAction
@@ -75,6 +76,9 @@ class VolumeAccess:
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     set_fences: dict[str, SetFence] = field(default_factory=dict, init=False)  # by node; see `fencing.py`
     _last_schedule: Schedule = field(default_factory=Schedule, init=False, repr=False)
+
+    def warn(self, message: str, remedy: str = "") -> None:
+        warn(message, remedy, say=self.say)
 
     @property
     def operations(self) -> Operations:

@@ -102,14 +102,14 @@ class BackupNodes:
             try:
                 return self.call(node, protocol.ListStored()).snapshots
             except ManorError as error:
-                self.transfer.say(f"warning: the backups on {node} are left out: {error}")
+                self.transfer.warn(f"the backups on {node} are left out: {error}")
                 return []
 
         inventory = self.inventory()
         volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, name)]
         holders = {host for volume in volumes for backup in volume.backups for host in backup.hosts}
         for node in sorted(holders - inventory.live_nodes):
-            self.transfer.say(f"warning: the backups on {node} are left out: it is dead")
+            self.transfer.warn(f"the backups on {node} are left out: it is dead")
         found = (snapshot for node in sorted(inventory.live_nodes) for snapshot in list_on(node))
         return self._in_order_of_making([snapshot for snapshot in found if is_selected(snapshot.volume, name)])
 
@@ -153,7 +153,7 @@ class BackupNodes:
             except NodeTooOld:
                 return []
             except ManorError as error:
-                self.transfer.say(f"warning: {node} may have later writes than the repository: {error}")
+                self.transfer.warn(f"{node} may have later writes than the repository: {error}")
                 return []
 
         return [key for current in in_parallel(catch_up_on, sorted(nodes)) for key in current]
@@ -194,5 +194,5 @@ class BackupNodes:
             raise ManorError("it was deleted meanwhile")
         response = self.call(pin.host, protocol.BackUp(volume=key, set_id=set_id))
         if response.doubt:
-            self.transfer.say(f"warning: {key}: {response.doubt}")
+            self.transfer.warn(f"{key}: {response.doubt}")
         return next(iter(response.snapshots), None)

@@ -17,6 +17,7 @@ from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.findings import warning_line
 from manor.model.views.volumes import Inventory
 from manor.provision.calls import Call
 from manor.provision.forgetting import membership_of
@@ -42,7 +43,9 @@ class Unfenced:
     is_running: bool  # it has responded; otherwise it may be off
 
     def warning(self, volumes: Iterable[str]) -> str:
-        return f"warning: {self.cause}; unless it is off, it may take writes to {', '.join(volumes)} that are then lost"
+        return warning_line(
+            f"{self.cause}; unless it is off, it may take writes to {', '.join(volumes)} that are then lost"
+        )
 
 
 def plan_fences(inventory: Inventory, targets: Mapping[str, str]) -> dict[str, dict[str, int]]:
@@ -115,7 +118,7 @@ def lifting_fences_on_failure(access: VolumeAccess) -> Iterator[None]:
                 if _has_stayed(access, node, fence.generations):
                     _lift(access, node, fence)
             except ManorError as error:
-                access.say(f"warning: the fence on {node} stays: {error}")
+                access.warn(f"the fence on {node} stays: {error}")
         raise
 
 

@@ -27,7 +27,7 @@ def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, 
             if not is_forced:
                 remedy = "try again, or add --yes to give them up"
                 raise ManorError(f"no volume was deleted, because {problem}; {remedy}") from error
-            access.say(f"warning: {problem}")
+            access.warn(problem)
 
 
 def _has_database(volume: VolumeInfo) -> bool:

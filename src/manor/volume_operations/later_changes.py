@@ -56,7 +56,7 @@ class _Planner:
             return self._nodes.call(step.node, FindLastChange(snapshot)).last_change
         except NodeTooOld:
             risk = f"{step.volume} may get files from after the moment"
-            self._nodes.transfer.say(f"warning: {step.node} has an older manor, so {risk}; run `manor setup` first")
+            self._nodes.transfer.warn(f"{step.node} has an older manor, so {risk}", "run `manor setup` first")
             return 0
 
 

@@ -107,7 +107,7 @@ def _check_live_source(access: VolumeAccess, volume: VolumeInfo, source: VolumeI
     if source.name == volume.name:
         raise ManorError(f"that directory is {volume.name} itself, so nothing was loaded; name a copy of it")
     services = ", ".join(source.users)
-    access.say(f"warning: this copy is consistent only if {services} is stopped; `manor volumes save` sees to that")
+    access.warn(f"this copy is consistent only if {services} is stopped", "`manor volumes save` sees to that")
 
 
 def _check_other_node(access: VolumeAccess, volume: VolumeInfo, node: str) -> None:

@@ -56,7 +56,7 @@ def move_volume(access: VolumeAccess, request: MoveRequest) -> list[str]:
     services = {service for key in moved if key in volumes for service in volumes[key].users}
     verify_services(access.agent, sorted(services & working), access.say)
     for service in sorted(services - working):
-        access.say(f"warning: {service} was not ready before the move, and is unchecked; see `manor ps`")
+        access.warn(f"{service} was not ready before the move, and is unchecked", "see `manor ps`")
     return moved
 
 

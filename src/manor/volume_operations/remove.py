@@ -200,7 +200,7 @@ def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: 
     with ThreadPoolExecutor(4) as pool:
         for host, obstacle in zip(hosts, pool.map(delete_on, hosts), strict=True):
             if obstacle is not None:
-                access.say(f"warning: {host} keeps any earlier content in {sandbox}/.replaced/{name}.*: {obstacle}")
+                access.warn(f"{host} keeps any earlier content in {sandbox}/.replaced/{name}.*: {obstacle}")
 
 
 def _holders(volume: VolumeInfo) -> list[str]:
@@ -259,7 +259,7 @@ class VolumeRemoval:
             self._transfer.on_node(host, "remove", self._key)
             if self._outage:
                 remedy = "`manor storage status` lists them once it is back"
-                self._transfer.say(f"warning: Ceph is down, so any old images of {self._key} stay; {remedy}")
+                self._transfer.warn(f"Ceph is down, so any old images of {self._key} stay", remedy)
             return
         wait_until_unlisted(self._transfer.agent, lambda image: volume_of(image) == self._key)
 

@@ -27,7 +27,7 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
         except NodeTooOld:
             continue
         except ManorError as error:
-            nodes.transfer.say(f"warning: the passwords in {step.volume} are unchecked: {error}")
+            nodes.transfer.warn(f"the passwords in {step.volume} are unchecked: {error}")
             continue
         if notes.logins:
             nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
@@ -39,7 +39,7 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
             )
             if notes.has_other_logins:
                 raise ManorError(f"the data is in place, but its service is deployed with another password: {doubt}")
-            nodes.transfer.say(f"warning: {doubt}")
+            nodes.transfer.warn(doubt)
             doubts.append(doubt)
     try:
         yield

@@ -74,7 +74,7 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
     changes.made(str(path), f"{path} is saved")
     if check.lacks_tables:
         remedy = "check which database the backup command dumps, or save the files with --archive"
-        access.say(f"warning: {path} has no tables, so it does not count as a copy of {volume.name}; {remedy}")
+        access.warn(f"{path} has no tables, so it does not count as a copy of {volume.name}", remedy)
     elif not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record

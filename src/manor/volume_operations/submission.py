@@ -19,6 +19,7 @@ from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.findings import warning_line
 from manor.http.client import Client
 from manor.model.cluster_actions import CancelVolumeOperation, StartVolumeOperation
 from manor.model.responses import NodeInfo
@@ -58,7 +59,7 @@ def describe_undo(key: str, node: str, kept: str) -> str:
 
 def _describe_stale_copy(step: Step) -> str:
     remedy = f"`manor volumes remove {step.volume} --node {step.source}` deletes it once that node responds"
-    return f"warning: {step.source} may still have a copy of {step.volume}, which is stale now; {remedy}"
+    return warning_line(f"{step.source} may still have a copy of {step.volume}, which is stale now", remedy)
 
 
 def has_succeeded(operation: Operation) -> bool:

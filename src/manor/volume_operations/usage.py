@@ -33,7 +33,7 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
         return
     volumes = fetch_inventory(access).volumes
     for warning in check_mounted(filled, access.schedule(), volumes):
-        access.say(f"warning: {warning}")
+        access.warn(warning)
     for step in filled:
         volume = volumes.get(step.volume)
         if volume is None or volume.node is None:
@@ -45,7 +45,7 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
         except BackupFailed as error:
             raise ManorError(f"the data is in {step.volume}, but is not used: {error}") from error
         if doubt:
-            access.say(f"warning: {step.volume} on {volume.node} may go unused: {doubt}")
+            access.warn(f"{step.volume} on {volume.node} may go unused: {doubt}")
 
 
 def check_mounted(filled: Sequence[Step], schedule: Schedule, volumes: Mapping[str, VolumeInfo]) -> list[str]:

@@ -32,7 +32,7 @@ def verify_volume(access: VolumeAccess, key: str) -> None:
     for other in inventory.volumes.values():
         waiting = services.intersection(other.users)
         if other.lost and other.name != key and waiting:
-            access.say(f"warning: {', '.join(sorted(waiting))} still waits for {other.name}, which is lost")
+            access.warn(f"{', '.join(sorted(waiting))} still waits for {other.name}, which is lost")
             services -= waiting
     with _advising_on_migrations(access, [key]):
         verify_services(access.agent, sorted(services), access.say)
@@ -55,7 +55,7 @@ def warn_unless_ready(access: VolumeAccess, services: list[str]) -> None:
     try:
         verify_services(access.agent, services, access.say, must_serve=False)
     except ManorError as error:
-        access.say(f"warning: {error}")
+        access.warn(str(error))
 
 
 def working_services(access: VolumeAccess, *volumes: VolumeInfo) -> list[str]:

@@ -6,6 +6,8 @@ from typing import Final
 
 import msgspec
 
+from manor.findings import warning_line
+
 _REMEDY: Final = "free space on the volume's disk if that is full, or else raise `stop_grace_period`"
 
 
@@ -18,9 +20,10 @@ class KilledServer(msgspec.Struct, frozen=True, kw_only=True):
     grace_s: float
 
     def warning(self, node: str) -> str:
-        return (
-            f"warning: {self.instance} on {node} was killed, because Redis had not saved within {self.grace_s:g} s; "
-            f"the volume `{self.volume}` lacks its writes since the last save; {_REMEDY}"
+        return warning_line(
+            f"{self.instance} on {node} was killed, because Redis had not saved within {self.grace_s:g} s; "
+            f"the volume `{self.volume}` lacks its writes since the last save",
+            _REMEDY,
         )
 
 

@@ -23,7 +23,7 @@ def _run(context: Context) -> None:
     if default.public_key is None:
         raise ManorError(f"the cluster has no default sandbox; `{ENABLE}` adds one")
     if role in default.own_sandboxes:
-        context.warn(f"warning: {role} has a sandbox file, which may name another key")
+        context.warn(f"{role} has a sandbox file, which may name another key")
     try:
         value = getpass.getpass("Secret: ").encode() if sys.stdin.isatty() else sys.stdin.buffer.read()
         print(encrypt_secret(default.public_key, role, value), end="")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 from functools import partial
 
 from manor.backup.choice.facts import is_selected
@@ -23,7 +22,7 @@ from manor.volume_operations.backup_sets import back_up_together
 
 
 def _nodes(context: Context) -> BackupNodes:
-    return BackupNodes(VolumeAccess(context.cluster, context.agent, lambda text: print(text, file=sys.stderr)))
+    return BackupNodes(VolumeAccess(context.cluster, context.agent, context.note))
 
 
 def _now(context: Context) -> int:
@@ -41,7 +40,7 @@ def _now(context: Context) -> int:
     for attempt in back_up_together(nodes, keys):
         key = attempt.volume
         if attempt.error is not None:
-            context.warn(f"{key}: {attempt.error}")
+            context.report_error(f"{key}: {attempt.error}")
             status = FAILED
             continue
         snapshot = attempt.snapshot
@@ -80,7 +79,7 @@ def _drill(context: Context) -> int:
                 raise ManorError(drill.text)
             print(f"{key}: {drill.text}", flush=True)
         except ManorError as error:
-            context.warn(f"{key}: {error}")
+            context.report_error(f"{key}: {error}")
             status = FAILED
     return status
 

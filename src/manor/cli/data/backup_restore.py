@@ -130,7 +130,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
             print(_describe_moment(request.at))
         print(*checked.describe(), sep="\n", flush=True)
         for warning in checked.plan.warnings:
-            nodes.transfer.say(f"warning: {warning}")
+            nodes.transfer.warn(warning)
         checked.require_space()
         if is_dry_run:
             for line in describe_restore(nodes.transfer.agent, [step.volume for step in checked.plan.steps]):

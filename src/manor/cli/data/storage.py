@@ -132,7 +132,7 @@ def _abandon(context: Context) -> None:
         confirm(effect, refusal=f"this gives up the data of {key}; confirm it with --yes", to_type=key)
         _require_damage(context.agent, key)  # another node may be trying by now
     with changes.attempt(key, f"the replicated data of {key} is given up"):
-        VolumeAccess(context.cluster, context.agent, context.warn).apply(AbandonReplicatedVolume(volume=key))
+        VolumeAccess(context.cluster, context.agent, context.note).apply(AbandonReplicatedVolume(volume=key))
     print(f"{key} counts as lost; restore it with `manor backup restore {key} --lost`")
     print(f"what is left of it stays in the pool until you run `manor storage remove {volume.image}`")
 
@@ -172,7 +172,7 @@ def _disable(context: Context) -> None:
         if not context.options.yes:
             refusal = f"this would {effect}; confirm it with --yes"
             confirm(f"This will {effect}.", refusal=refusal, to_type="disable" if doomed else None)
-        access = VolumeAccess(context.cluster, context.agent, context.warn)
+        access = VolumeAccess(context.cluster, context.agent, context.note)
         _volumes_to_abandon(context)  # a deployment may have come in between
         changes.made("storage", "replicated storage is partly disabled; repeat the command to complete that")
         nodes.stop_agents(is_ceph_lost=bool(abandoned))

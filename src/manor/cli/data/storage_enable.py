@@ -24,6 +24,7 @@ from manor.compose.parser.short_syntax import parse_bytes
 from manor.config.errors import ManorError
 from manor.delivery.progress import end_rows
 from manor.deployment.execute.replicated_volumes import fetch_storage
+from manor.findings import warn
 from manor.provision import storage_plan
 from manor.provision.joining import in_parallel
 from manor.provision.storage_nodes import StorageNodes, open_storage_nodes
@@ -175,7 +176,7 @@ def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
     if clients:
         say(f"{', '.join(clients)}: Ceph's client is installed")
     for risk in storage_plan.risks(plan, facts):
-        say(f"warning: {risk}")
+        warn(risk, say=say)
     if (plan.fresh or plan.given_up or clients or obsolete) and not context.options.yes:
         confirm("Replicated volumes are experimental; keep backups.", refusal=_REFUSAL)
 
@@ -193,7 +194,7 @@ def connect(context: Context) -> None:
     key = read_key(options.key_file, user)
     if not is_aes_key(key):
         context.warn(
-            f"warning: {options.key_file}: this type of key needs Linux 7.0 and Ceph 19.2.6 or 20.2.4 on every node; "
+            f"{options.key_file}: this type of key needs Linux 7.0 and Ceph 19.2.6 or 20.2.4 on every node; "
             "otherwise create an `aes` key, as in the guide to replicated volumes"
         )
     config = StorageConfig(pool=options.pool, user=user, key=key, external_monitors=options.monitors)

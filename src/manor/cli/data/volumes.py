@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Callable
 from functools import cached_property, partial
 from pathlib import Path
@@ -18,7 +17,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
 from manor.client.tables import ago
 from manor.config.errors import ManorError, NotFound
-from manor.findings import report_findings
+from manor.findings import report_findings, warn
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.cluster_actions import PromoteVolume
 from manor.model.views.migrations import migration_warnings
@@ -73,7 +72,7 @@ class Volumes:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
             print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(volume) for volume in volumes])
-        warn_of_unknown("the copies", self._inventory.unreported, self._access.say)
+        warn_of_unknown("the copies", self._inventory.unreported, self._access.warn)
         for operation in last_operations(self._access).values():
             is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)
             if is_selected and not has_succeeded(operation):
@@ -129,7 +128,7 @@ class Volumes:
         if not plan.is_of_running_release:
             warnings += self._migration_warnings(plan.volume.name)
         for warning in warnings:
-            self._access.say(f"warning: {warning}")
+            self._access.warn(warning)
         refusal = "nothing was loaded; name the right directory, or add --yes to load this one"
         with lifting_fences_on_failure(self._access):
             confirm_and_fence(
@@ -186,7 +185,7 @@ class Volumes:
             age = ago(volume.off_site.ts)
             risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
         for warning in (risk, *self._migration_warnings(volume.name)):
-            print(f"warning: {warning}", file=sys.stderr)
+            warn(warning)
         refusal = f"nothing was changed; to use the older copy on {options.node} all the same, add --yes"
         with lifting_fences_on_failure(self._access):
             confirm_and_fence(self._access, {volume.name: options.node}, is_confirmed=options.yes, refusal=refusal)
@@ -225,7 +224,7 @@ def _last_backups(volume: VolumeInfo) -> str:
 
 def _with_volumes(method: Callable[[Volumes, argparse.Namespace], None]) -> Callable[[Context], None]:
     def run(context: Context) -> None:
-        access = VolumeAccess(context.cluster, context.agent, lambda text: print(text, file=sys.stderr))
+        access = VolumeAccess(context.cluster, context.agent, context.note)
         preload_msgspec_types()
         options = context.options
         if "name" in options and (options.project_name or ("/" not in options.name and context.project.compose_name)):

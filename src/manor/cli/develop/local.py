@@ -38,7 +38,7 @@ def local_run(context: Context, *, is_destructive: bool = False) -> BackgroundRu
     if run.is_running() and is_destructive:
         raise BadUsage(f"{name} also runs on this machine; choose with --local or `--cluster {cluster.name}`")
     if run.is_running():
-        context.warn(f"using the cluster `{cluster.name}`; for the {name} that runs on this machine, add --local")
+        context.note(f"using the cluster `{cluster.name}`; for the {name} that runs on this machine, add --local")
     return None
 
 

@@ -42,7 +42,7 @@ def _mention_clusters(context: Context) -> None:
     except OSError:  # HOME may be another user's
         return
     if commands:
-        context.warn(f"only this machine was checked; for a cluster, run {' or '.join(commands)}")
+        context.note(f"only this machine was checked; for a cluster, run {' or '.join(commands)}")
 
 
 def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:

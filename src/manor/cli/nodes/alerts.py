@@ -57,7 +57,7 @@ def _add(context: Context) -> None:
     url = sys.stdin.readline() if options.url == "-" else options.url
     service, receiver = parse_receiver(url.strip(), options.type)
     if options.type is None and service == "webhook" and re.match(r"\s*https?://ntfy\.", url):
-        context.warn("warning: this URL gets Alertmanager's JSON; for an ntfy server, write `ntfys://HOST/TOPIC`")
+        context.warn("this URL gets Alertmanager's JSON; for an ntfy server, write `ntfys://HOST/TOPIC`")
     receivers = ClusterReceivers(context.cluster, context.warn)
     known_id = receivers.find(receiver)
     id = known_id or f"{service}-{secrets.token_hex(3)}"

@@ -15,6 +15,7 @@ from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.execute.silent_nodes import describe_silence
 from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
+from manor.findings import warn
 from manor.model.cluster_actions import ActivateNode, DrainNode
 from manor.model.responses import Status
 from manor.provision.forgetting import read_view
@@ -79,8 +80,8 @@ def _drain(context: Context) -> None:
     agent = context.agent
     name = _node_name(context, context.options.node)
     for service in host_writers(context.connection.view(needs_leader=True), name):
-        print(f"warning: {service} moves, but what it has written to host paths stays on {name}")
-    with warning_of_kills(context.connection, context.warn):
+        warn(f"{service} moves, but what it has written to host paths stays on {name}", say=print)
+    with warning_of_kills(context.connection, context.note):
         change_node(agent, DrainNode(node=name))
         staying = [] if context.options.no_wait else wait_for_moves(agent, name)
     stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
@@ -97,9 +98,9 @@ def _drain(context: Context) -> None:
         print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
     view = ClusterView.fetch(agent)
     if silence := describe_silence(view, [name]):
-        print(f"warning: {silence}")
+        warn(silence, say=print)
     if runs := runs_on(view, name):
-        print(f"warning: a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}")
+        warn(f"a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}", say=print)
 
 
 def _activate(context: Context) -> None:

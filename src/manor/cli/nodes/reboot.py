@@ -25,6 +25,7 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes import reboot_plan
 from manor.deployment.nodes.drain import describe_residents, residents
+from manor.findings import warn
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
 from manor.model.responses import NodeInfo
@@ -172,7 +173,7 @@ class RollingReboot:
                 text = f"no other node takes {describe_residents(unannounced)}"
                 if not self.force:
                     raise SetupFailed(f"{name} was not rebooted: {text}; make room, or accept a pause with --force")
-                self.display.say(f"warning: {text}")
+                warn(text, say=self.display.say)
             in_maintenance = not all(resident.pauses for resident in staying)
             if in_maintenance:
                 change_node(agent, MaintainNode(node=name))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import sys
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,7 +27,7 @@ from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
-from manor.findings import report_findings
+from manor.findings import report_findings, warn
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 from manor.provision import wireguard
@@ -187,7 +186,7 @@ class NodeRemoval:
             view.require_active_successor(name)
         staying = [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]
         if staying:
-            self.display.say(f"warning: volume {', '.join(staying)} is not moved, and stays on the disk of {name}")
+            warn(f"volume {', '.join(staying)} is not moved, and stays on the disk of {name}", say=self.display.say)
         if is_alive:
             with warning_of_kills(Connection(agent), self.display.say):
                 self._evacuate(host, access, moves)
@@ -289,7 +288,7 @@ class NodeRemoval:
 
     def _confirm(self, risks: Sequence[Risk]) -> None:
         for risk in risks:
-            print(f"warning: {risk.text}", file=sys.stderr)
+            warn(risk.text)
         if not risks or self.confirmed:
             return
         needs_consent = any(risk.needs_consent for risk in risks)

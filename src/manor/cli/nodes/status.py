@@ -42,7 +42,7 @@ def _run(context: Context) -> int:
             _watch(context)
         return 0
     agent = context.agent
-    with announce_if_slow(awaited_response(queried_node(agent)), context.warn):
+    with announce_if_slow(awaited_response(queried_node(agent)), context.note):
         overview = fetch_overview(context.cluster, agent, brief=not context.options.json)
     _print(overview, context.options)
     return 1 if overview["problems"] else 0
@@ -51,7 +51,7 @@ def _run(context: Context) -> int:
 def _watch(context: Context) -> None:
     fetch = partial(fetch_overview, context.cluster, context.agent, brief=not context.options.json)
     while True:
-        overview = retry(fetch, context.warn)
+        overview = retry(fetch, context.note)
         _print(overview, context.options)
         if overview["leader"] is None:
             context.connection.leave()  # only this node may be cut off

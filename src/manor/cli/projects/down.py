@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from collections.abc import Callable
 from functools import partial
 
@@ -27,7 +26,7 @@ from manor.deployment.execute.ingress_changes import wait_for_withdrawal
 from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.release import DeployFailed
-from manor.findings import report_findings
+from manor.findings import report_findings, warn
 from manor.http.client import Client
 from manor.model.actions import Remove
 from manor.model.responses import RoleInfo
@@ -134,7 +133,7 @@ def _is_confirmed(context: Context, effect: str, *, to_type: str | None) -> bool
 
 
 def _access(context: Context) -> VolumeAccess:
-    return VolumeAccess(context.cluster, context.agent, context.warn)
+    return VolumeAccess(context.cluster, context.agent, to_stderr)
 
 
 def _plan_removal(access: VolumeAccess, name: str) -> RemovalPlan:
@@ -174,21 +173,17 @@ def remove_project(
     except DeployFailed:
         if not _is_removed(schedule, role):  # else this is a repetition
             raise
-    with warning_of_kills(connection, partial(print, file=sys.stderr)):
+    with warning_of_kills(connection, to_stderr):
         connection.wait(partial(project_stopped, role), within_s=settles_within_s(before))
     refuse_cut_off_nodes(connection, role, None, is_running)
-    wait_for_withdrawal(connection, _warn)
+    wait_for_withdrawal(connection, warn)
     print(f"{role} is removed{'; its volumes are kept (`manor volumes`)' * keeps_volumes}", flush=True)
-    warn_of_silent_nodes(connection, [role], _warn)
+    warn_of_silent_nodes(connection, [role], warn)
 
 
 def _is_removed(schedule: Schedule, project: str) -> bool:
     state = schedule.state_of(project)
     return state is not None and state.removed is not None
-
-
-def _warn(text: str) -> None:
-    print(f"warning: {text}", file=sys.stderr)
 
 
 down = Command(

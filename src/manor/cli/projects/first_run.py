@@ -40,12 +40,12 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     started = {*earlier, *(() if context.options.no_deps else needed)}
     profiles.update(profile for name in (*needed, *earlier) for profile in specs[name].profiles[:1])
     what = f"only {', '.join(sorted(started))}" if started else "no service"
-    context.warn(f"{local.name} is not deployed on `{context.cluster.name}` yet; building it, and starting {what}")
+    context.note(f"{local.name} is not deployed on `{context.cluster.name}` yet; building it, and starting {what}")
 
     counts = manual_counts(view.schedule, local.name)
     stopped = [name for name in earlier if name in needed and name in counts and counts[name].count == 0]
     if not context.options.no_deps:
-        start_stopped(context.agent, local.name, stopped, context.warn)  # the release's jobs may wait for them
+        start_stopped(context.agent, local.name, stopped, context.note)  # the release's jobs may wait for them
 
     options = DeployOptions(
         file=context.project.files,
@@ -63,4 +63,4 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
             versions = deploy(session, project, ProjectData(session, options), options)
         except DeployedMeanwhile:
             return
-    wait_for_jobs(context.agent, local.name, versions.get(local.name), context.warn)
+    wait_for_jobs(context.agent, local.name, versions.get(local.name), context.note)

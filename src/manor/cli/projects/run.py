@@ -70,7 +70,7 @@ def _run(context: Context) -> int:
         try:
             return _plan_and_run(context)
         except JobBusy as busy:  # plan again afterwards: the release or the node of a volume may have changed
-            context.warn(f"{busy}; waiting for that run to end")
+            context.note(f"{busy}; waiting for that run to end")
             wait_for_run(context.agent, busy)
 
 
@@ -107,7 +107,7 @@ def _plan_and_run(context: Context) -> int:
     if dependencies.stopped:
         _require_login(context, view)
     if dependencies.awaited:
-        start_dependencies(context.agent, project, dependencies, context.warn)
+        start_dependencies(context.agent, project, dependencies, context.note)
         view = ClusterView.fetch(context.agent)
     if view.is_setup_only(project):
         view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
@@ -148,7 +148,7 @@ def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, 
     settings = undeployed_settings(context.agent, local.name, version, service, local.spec.services[service])
     if changed := [*settings, *edited_mounts(local, service, image)]:
         problem = f"`{service}` runs as deployed, without your local {', '.join(changed[:5])}"
-        context.warn(f"warning: {problem}; to use this checkout, pass --build")
+        context.warn(f"{problem}; to use this checkout, pass --build")
 
 
 def _run_container(context: Context, project: str, service: str, node: str, words: Sequence[str]) -> int:

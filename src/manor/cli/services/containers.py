@@ -75,7 +75,7 @@ def run_on_nodes(context: Context, script: str, arguments: Mapping[str, Sequence
     hosts = reachable_hosts(context)
     for node in (node for node in arguments if node not in hosts):
         raise ManorError(f"no SSH login is known for `{node}`; add the nodes with `manor setup HOST...`")
-    with announce_if_slow(Waiting("SSH", arguments), context.warn), ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
+    with announce_if_slow(Waiting("SSH", arguments), context.note), ThreadPoolExecutor(CONNECTIONS_AT_ONCE) as pool:
         outputs = pool.map(lambda node: context.cluster.remote(hosts[node]).run(script, *arguments[node]), arguments)
         return dict(zip(arguments, outputs, strict=True))
 

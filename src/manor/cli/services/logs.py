@@ -28,6 +28,7 @@ from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
+from manor.findings import warn
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoAnswer, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
@@ -225,7 +226,7 @@ class _NodeLog:
         except (NoConnection, Refused) as error:
             self.is_unknown = isinstance(error, Refused) and error.status == 404 and self._cursor is None
             if self.error is None and not self.is_unknown:
-                _warn(f"{self.name}: its output is missing: {error}")
+                warn(f"{self.name}: its output is missing: {error}")
             self.error = error
 
     def _search(self, agent: Client) -> Iterator[OutputLine]:
@@ -234,14 +235,14 @@ class _NodeLog:
             position = {} if self._cursor is None else {"after": self._cursor}
             page = self._read_page(agent, self._role, self.name, **parameters, **position)
             if not page.filtered:
-                _warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
+                warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
                 self._is_legacy = True
                 return
             self._cursor = page.next
             self.instances = set(page.instances)
             self.truncated |= page.truncated
             for warning in page.warnings:
-                _warn(f"{self.name}: {warning}")
+                warn(f"{self.name}: {warning}")
             yield from page.lines
             if not page.more:
                 return
@@ -375,7 +376,7 @@ def _report_failures(context: Context, agent: Client, nodes: Sequence[_NodeLog])
     if is_fatal and not is_unknown:
         problems.append(f"no node returned the logs of `{nodes[0].source[0]}`")
     for problem in problems[:-1] if is_fatal else problems:
-        _warn(problem)
+        warn(problem)
     if is_fatal:
         raise ManorError(problems[-1]) if is_unknown else NoConnection(problems[-1])
 
@@ -397,16 +398,12 @@ def _report_omissions(nodes: Sequence[_NodeLog], query: OutputQuery) -> None:
     was_asked_for = query.per_instance and query.last != LINES_MAX  # by --tail, unless the limit has cut it
     truncated = [node.name for node in nodes if node.truncated]
     if query.last and not was_asked_for and truncated:
-        _warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; `--tail all` shows all")
+        warn(f"showing only the last {query.last} lines of {', '.join(truncated)}; `--tail all` shows all")
     instances = sorted({name for node in nodes for name in node.instances})
     is_complete = all(node.error is None or node.is_unknown for node in nodes)
     if is_complete and instances and not any(map(query.selects, instances)):
         names = sorted(set(map(name_instance, instances)))
-        _warn(f"`{query.process}` has no logs; these have: {', '.join(names)}")
-
-
-def _warn(text: str) -> None:
-    sys.stderr.write(f"manor logs: {text}\n")
+        warn(f"`{query.process}` has no logs; these have: {', '.join(names)}")
 
 
 logs = Command(

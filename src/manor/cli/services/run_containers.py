@@ -58,7 +58,7 @@ def run_attached(context: Context, node: str, name: str, command: Sequence[str])
 def _stop_interrupted(context: Context, node: str, name: str, client: subprocess.Popen[bytes]) -> None:
     remote = context.cluster.remote(reachable_hosts(context)[node])
     try:
-        context.warn(f"stopping {name}; press Ctrl-C again to kill it")
+        context.note(f"stopping {name}; press Ctrl-C again to kill it")
         remote.run(_LITHOS_CMD, f"--stop={name}")
         client.wait(_OUTPUT_WITHIN_S)
     except subprocess.TimeoutExpired:
@@ -151,7 +151,7 @@ def pin_written_volumes(context: Context, view: ClusterView, project: str, setup
     from manor.deployment.runs.setup_release import wait_for_pins
     from manor.volume_operations.access import VolumeAccess
 
-    access = VolumeAccess(context.cluster, context.agent, context.warn)
+    access = VolumeAccess(context.cluster, context.agent, context.note)
     sandbox = view.project(project).sandbox
     written = [volume for volume in unpinned if access.on_node(node, "state", f"{sandbox}/{volume}") == "present"]
     view = wait_for_pins(context.agent, project, written)

@@ -12,6 +12,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import ROLLED_BACK_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Unknown, Waiting
 from manor.config.errors import visible
+from manor.findings import warning_line
 from manor.http.client import Client, Refused
 from manor.model.responses import Kind, RoleInfo
 from manor.model.verdict import Verdict
@@ -130,7 +131,7 @@ def _rolled_back(project: str, version: str, reason: str) -> Failed:
 def _conclude(project: str, verdict: Verdict, failures: list[str]) -> Outcome[list[str]]:
     version = verdict.version
     evidence = "".join(f"\n    {line}" for line in verdict.evidence)
-    warnings = [f"warning: {visible(failure)}" for failure in failures]
+    warnings = [warning_line(visible(failure)) for failure in failures]
     match verdict.outcome:
         case "rolled back":
             return _rolled_back(project, version, visible(verdict.reason or ""))
@@ -143,4 +144,4 @@ def _conclude(project: str, verdict: Verdict, failures: list[str]) -> Outcome[li
         case "passed":
             return Done([f"{project}: {version} has passed{evidence}", *warnings])
     reason = verdict.reason or "another release replaced it"
-    return Done([f"warning: {project}: no verdict on {version}: {reason}{evidence}", *warnings])
+    return Done([warning_line(f"{project}: no verdict on {version}: {reason}{evidence}"), *warnings])

@@ -11,7 +11,6 @@ import os
 import re
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -26,6 +25,7 @@ from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.process import default_hostname, hostname
 from manor.compose.service import Service
 from manor.config.errors import ManorError
+from manor.findings import warn
 from manor.kernel import namespaces, netlink
 from manor.kernel.rtnetlink import Change, change_route
 from manor.lithos.formats.field_types import HOST_GATEWAY
@@ -259,5 +259,5 @@ def _start_gateway(pid: int, held: contextlib.ExitStack) -> bool:
     with open(ready, "rb", buffering=0) as pipe:
         started = bool(pipe.read(1))
         if not started:
-            print(f"manor up: warning: services can reach only each other: {cause}", file=sys.stderr)
+            warn(f"services can reach only each other: {cause}")
     return started

@@ -21,6 +21,7 @@ from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Outcome, to_stderr
 from manor.config.errors import visible
 from manor.deployment.release import DeployFailed
+from manor.findings import warning_line
 from manor.http.client import Client, ClientError
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.ingress.routes import Route, sandbox_problem
@@ -69,7 +70,9 @@ def _wait(connection: Connection, condition: Callable[[ClusterSnapshot], Outcome
 
 def _require_applied(unconfirmed: Unconfirmed) -> None:
     if unconfirmed.dead:
-        to_stderr(f"warning: {name_nodes(unconfirmed.dead, 'is', 'are')} dead, so the change is not confirmed there")
+        to_stderr(
+            warning_line(f"{name_nodes(unconfirmed.dead, 'is', 'are')} dead, so the change is not confirmed there")
+        )
     if unconfirmed.running:
         subject = name_nodes(unconfirmed.running, "has", "have")
         raise DeployFailed(f"the ingress on {subject} not applied the change yet; see `manor status`")

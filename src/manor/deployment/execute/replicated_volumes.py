@@ -12,6 +12,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import Done, Outcome
 from manor.config.errors import ManorError
+from manor.findings import warning_line
 from manor.http.client import Client
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 from manor.volumes.replication import format_capacity, volume_of
@@ -67,7 +68,7 @@ def describe_replication(view: ClusterView, keys: Collection[str], volumes: list
     for volume in volumes:
         yield f"{volume.name} is replicated ({format_capacity(volume.size)}), and in use on {volume.node}"
         if volume.obstacle:
-            yield f"warning: {volume.name} cannot fail over: {volume.obstacle}"
+            yield warning_line(f"{volume.name} cannot fail over: {volume.obstacle}")
     for image in describe_storage(view.schedule, view.nodes).unused_images:
         if volume_of(image) in keys:
             yield f"{volume_of(image)} no longer uses its old image; `manor storage remove {image}` deletes that"

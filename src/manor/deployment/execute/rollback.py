@@ -20,6 +20,7 @@ from manor.deployment.execute.updates import apply_action, change_version, roll_
 from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
+from manor.findings import warn
 from manor.http.client import Client, ClientError
 from manor.model.actions import Dismiss, Rollback
 from manor.model.responses import Kind, NodeInfo, RoleInfo
@@ -70,7 +71,7 @@ def report_abandoned_jobs(agent: Client, name: str, version: str, display: Displ
                 text = f"`{run.command}` of the abandoned release is still running on {run.host}, and may change data"
                 if any(run.command in state.slots[key].commands for key in kept_slots):
                     text += f"; `manor wait -p {name} {run.command}` waits for it"
-                display.say(f"warning: {name}: {text}")
+                warn(f"{name}: {text}", say=display.say)
 
 
 def dismiss_rollback(connection: Connection, name: str, role: RoleInfo, display: Display) -> None:

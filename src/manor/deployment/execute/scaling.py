@@ -13,6 +13,7 @@ from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting, to_stder
 from manor.deployment.execute.updates import apply_action
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
+from manor.findings import warn
 from manor.model.actions import Scale
 from manor.model.reports import NodeReport
 from manor.model.views.services import ServiceStatus
@@ -36,7 +37,7 @@ def wait_for_images(
         connection.reporting_to(say).wait(images_fetched, within_s=IMAGES_WITHIN_S, quiet_s=0)
     except DeadlineExceeded as error:
         lacking = ", ".join(error.waiting.nodes)
-        say(f"warning: the image has not reached {lacking}, which gets no new instance; see `manor status`")
+        warn(f"the image has not reached {lacking}, which gets no new instance", "see `manor status`", say=say)
 
 
 def nodes_without_images(view: ClusterView, project: str, counts: Mapping[str, int | None]) -> list[str]:

@@ -13,6 +13,7 @@ from manor.config.errors import visible
 from manor.deployment.queries import fetch_if_known
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import describe_routes
+from manor.findings import warning_line
 from manor.model.ingress.assets import UnservedAsset
 from manor.model.ingress.routes import Route
 from manor.model.names import name_nodes
@@ -23,7 +24,7 @@ def describe_served(
 ) -> Iterator[str]:
     """Yield the ports and URLs that the nodes serve, and warnings. Ends with DeployFailed if a route is not served."""
     report = _observe(connection.reporting_to(say), routes)
-    yield from (f"warning: {text}" for text in report.warnings)
+    yield from map(warning_line, report.warnings)
     if report.too_old:
         yield f"note: {name_nodes(report.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
     yield from describe_routes(report.served)

@@ -12,6 +12,7 @@ from manor.config.errors import visible
 from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import fetch_role
 from manor.features import Feature
+from manor.findings import warning_line
 from manor.http.client import Client, ClientError, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.lithos.formats.shipped_updates import ShippedUpdate
@@ -28,14 +29,16 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
             updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
         except ClientError as error:
             if isinstance(error, Refused) and error.status == 404 and _is_too_old(agent, node):
-                return [f"warning: manor on {node} may replace a database in a shipped directory; run `manor setup`"]
-            return [f"warning: cannot tell whether {node} has skipped shipped files ({error}); see `manor logs`"]
+                return [
+                    warning_line(f"manor on {node} may replace a database in a shipped directory", "run `manor setup`")
+                ]
+            return [warning_line(f"cannot tell whether {node} has skipped shipped files ({error})", "see `manor logs`")]
         return [line for update in updates for line in _describe(update, node)]
 
     try:
         nodes = fetch_role(agent, name).nodes
     except ClientError as error:  # the deployment itself has succeeded
-        return [f"{name}: warning: cannot tell whether shipped files were skipped ({error}); see `manor logs`"]
+        return [warning_line(f"cannot tell whether shipped files were skipped ({error})", "see `manor logs`", at=name)]
     from concurrent.futures import ThreadPoolExecutor  # an unchanged deployment does without it
 
     preload_msgspec_types()
@@ -52,5 +55,5 @@ def _is_too_old(agent: Client, node: str) -> bool:
 
 
 def _describe(update: ShippedUpdate, node: str) -> Iterator[str]:
-    yield from (f"warning: volume `{update.volume}`: {text}" for text in update.describe_skipped())
+    yield from (warning_line(f"volume `{update.volume}`: {text}") for text in update.describe_skipped())
     yield from (f"volume `{update.volume}`: {text} on {node}" for text in update.describe_replaced())

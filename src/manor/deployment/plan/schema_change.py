@@ -9,6 +9,7 @@ from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.timeouts import FAST_POLL_S
 from manor.client.wait import Done, Outcome, WaitFailed, Waiting
+from manor.findings import warning_line
 from manor.http.client import Client, ClientError
 from manor.model.actions import ObserveData, read_result
 from manor.model.data_observation import DataObservation
@@ -56,11 +57,13 @@ def describe_leftover_migration(agent: Client, project: str, restored: str) -> s
 
 def _compare(project: str, target: str, left: LeftData, now: DataObservation) -> str:
     if change := describe_schema_change(left, now):
-        return f"warning: {project}: {change} since {target}, which may not work with it; a rollback does not undo that"
+        return warning_line(
+            f"{project}: {change} since {target}, which may not work with it; a rollback does not undo that"
+        )
     if doubt := left.unobserved or now.unobserved:
         return f"{project}: it is not known whether the schema has changed since {target}: {doubt}"
     if left.rewritten:
-        return f"warning: {project}: no schema has changed since {target}, but {left.rewritten}"
+        return warning_line(f"{project}: no schema has changed since {target}, but {left.rewritten}")
     if not left.schemas:
         return f"{project}: if it uses a database outside the project, that may have changed since {target}"
     caveat = f"; but {now.missing_ledger}" if now.missing_ledger else ""

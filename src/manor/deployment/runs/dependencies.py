@@ -13,6 +13,7 @@ from manor.client.wait import DeadlineExceeded
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
+from manor.findings import warn
 from manor.http.client import Client
 from manor.model.rules.releases import declared_role
 from manor.model.views.services import ServiceStatus
@@ -123,4 +124,4 @@ def start_dependencies(agent: Client, project: str, plan: DependencyPlan, say: C
             raise
         condition.warnings.append(f"gave up waiting for {error.waiting}")
     for warning in condition.warnings:
-        say(f"warning: {warning}")
+        warn(warning, say=say)

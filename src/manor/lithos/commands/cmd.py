@@ -16,6 +16,7 @@ import msgspec
 
 from manor.container import terminal
 from manor.container.launch import Container, LaunchFailed
+from manor.findings import warn
 from manor.kernel import process
 from manor.kernel.process import is_alive
 from manor.lithos.commands.command_hooks import HookThread
@@ -284,7 +285,7 @@ def _instance(configured: ConfiguredSandbox, name: str) -> Instance:
         raise Fatal("\n".join(map(str, entry.errors)))
     assert configured.document is not None and entry.container is not None
     for warning in entry.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+        warn(str(warning))
     own = InstanceName(configured.name, f"{COMMAND_PREFIX}{name}", os.getpid())
     limits, image = configured.document.value, entry.instances[0].image
     instance, findings = resolve_instance(own, entry.entry, limits, entry.container.value, image)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
+from manor.findings import warn
 from manor.kernel.files import write_whole
 from manor.lithos.commands.options import is_verbose, parser, require_sandbox, run_reporting_errors
 from manor.lithos.errors import LithosError
@@ -57,7 +58,7 @@ def run(options: argparse.Namespace) -> int:
     report = check(places, alternate, say, keep_going=options.keep_going)
     others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
     for line in (*report.warnings, *others):
-        print(f"warning: {line}", file=sys.stderr)
+        warn(line)
     if refusals := [*report.errors, *report.sandboxes.get(sandbox, ())]:
         print("\n".join(refusals), file=sys.stderr)
         raise LithosError("refused, nothing was changed")
@@ -69,9 +70,7 @@ def run(options: argparse.Namespace) -> int:
     say(f"installed {target}")
     master = running_master(places.pid_file)
     if master is None:
-        print(
-            f"warning: no lithos_tree runs for {options.master}; the file takes effect when it starts", file=sys.stderr
-        )
+        warn(f"no lithos_tree runs for {options.master}; the file takes effect when it starts")
         return 0
     with contextlib.suppress(ProcessLookupError):  # it ended just now
         os.kill(master, signal.SIGQUIT)

@@ -15,6 +15,7 @@ from manor.client.options import BadUsage
 from manor.client.tables import print_json
 from manor.config.errors import ManorError, visible
 from manor.config.prompt import is_attended, is_confirmed
+from manor.findings import warn
 from manor.model import actions
 from manor.model.cluster_actions import MODE_ACTIONS, ForgetNode
 from manor.model.responses import NodeInfo, RoleInfo
@@ -80,7 +81,7 @@ def _change_version(session: Session, options: Options, action: actions.VersionC
             _show_response(session, response)
             return
         for hazard in unseen:
-            _say(visible(f"warning: {options.role}: {hazard}"))
+            warn(visible(f"{options.role}: {hazard}"), say=_say)
         if refusal := _refuse_hazards(session, options):
             _show_response(session, response | {"error": refusal})
         accepted = [*accepted, *unseen]
