@@ -8,6 +8,9 @@ import pytest
 
 from manor.cli import doctor
 from manor.config.errors import ManorError
+from manor.model.responses import NodeInfo
+from manor.provision.removal_plan import ClusterView
+from manor.volumes.pin import VolumePin
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
@@ -36,3 +39,9 @@ def test_a_premise_is_refused_in_either_form():
     for form in (finding, premises.Finding(*fields)):
         with pytest.raises(ManorError, match="nothing was changed; `manor volumes` lists the copies"):
             import_module("manor.cli.findings").report_findings([form], print)
+
+
+def test_a_risk_of_forgetting_a_node_has_its_released_attributes():
+    nodes = {"a": NodeInfo(state="dead"), "b": NodeInfo(state="alive"), "c": NodeInfo(state="alive")}
+    (risk,) = ClusterView(nodes, {"shop/data": VolumePin(host="a", ts=1)}).risks_of_forgetting(["a"])
+    assert risk.text.startswith("volume shop/data is on a: ") and risk.needs_consent

@@ -35,6 +35,7 @@ HARMLESS = {
         role_without_nodes(releases) forecast_role(release) forecast_update(releases)
     """,
     "its old name is an alias of the same class": "sandbox_problems",
+    "a finding has the attributes of the released class": "ClusterView.risks_of_forgetting",
     "it admits more values": "RenderRequest.kind Request.operation StickyCookie.max_age",
 }
 

@@ -5,18 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
+from manor.findings import Finding, Severity
 from manor.model.responses import NodeInfo
 from manor.model.views.protection import protection_of
 from manor.provision.errors import SetupFailed
 from manor.volumes.pin import VolumePin
-
-
-@dataclass(frozen=True, slots=True)
-class Risk:
-    """A consequence that the operator must know of."""
-
-    text: str
-    needs_consent: bool  # otherwise a script may go ahead without `--yes`
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,27 +104,24 @@ class ClusterView:
         ]
         return sorted(targets, key=lambda host: (host in homes, free_gib(host)), reverse=True)
 
-    def risks_of_forgetting(self, names: Collection[str]) -> list[Risk]:
-        """Return the risks of forgetting these nodes.
+    def risks_of_forgetting(self, names: Collection[str]) -> list[Finding]:
+        """Return the risks of forgetting these nodes. A script needs `--yes` to accept a hazard.
 
         Refuses nodes that are running, and a set of nodes that would not restore the majority.
         """
         if running := sorted(self.running.intersection(names)):
             raise SetupFailed(f"{running[0]} is running; use `manor node remove {running[0]}`")
         self.require_majority_without(names)
+        loss = "its services wait until you restore a backup, and writes since that backup are lost"
         risks = [
-            Risk(
-                f"volume {key} is on {name}: its services wait until you restore a backup, "
-                "and writes since that backup are lost",
-                needs_consent=True,
-            )
+            Finding(Severity.HAZARD, f"volume {key} is on {name}: {loss}")
             for name in names
             for key in self.volumes_on(name)
             if not self.pins[key].is_movable
         ]
         for name in sorted(self.storage_nodes.intersection(names)):
-            text = f"{name} has a copy of the replicated volumes; replace it with `manor storage enable` afterwards"
-            risks.append(Risk(text, needs_consent=False))
+            remedy = "replace it with `manor storage enable` afterwards"
+            risks.append(Finding(Severity.WARNING, f"{name} has a copy of the replicated volumes", remedy=remedy))
         if not self.has_majority:
             lost, could_lead = ", ".join(names), 2 * (len(self.nodes) - len(self.running)) > len(self.nodes)
             text = (
@@ -140,7 +130,7 @@ class ClusterView:
             )
             if could_lead:
                 text += "; recent deployments and volume moves that only the lost nodes stored are undone"
-            risks.append(Risk(text, needs_consent=could_lead))
+            risks.append(Finding(Severity.HAZARD if could_lead else Severity.WARNING, text))
         return risks
 
     def _has_copy(self, host: str, key: str) -> bool:

@@ -27,7 +27,7 @@ from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
-from manor.findings import report_findings, warn
+from manor.findings import Finding, report_findings, warn
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 from manor.provision import wireguard
@@ -44,7 +44,7 @@ from manor.provision.forgetting import (
 )
 from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
 from manor.provision.members import record_removal
-from manor.provision.removal_plan import ClusterView, Risk
+from manor.provision.removal_plan import ClusterView
 from manor.provision.storage_nodes import stores_copy
 from manor.shell import shell_script
 from manor.volume_operations.access import VolumeAccess
@@ -286,13 +286,10 @@ class NodeRemoval:
         if has_runs:
             self._wait_for_runs(self.cluster.agent(host), host)
 
-    def _confirm(self, risks: Sequence[Risk]) -> None:
-        for risk in risks:
-            warn(risk.text)
-        if not risks or self.confirmed:
-            return
-        needs_consent = any(risk.needs_consent for risk in risks)
-        confirm(refusal="nothing was changed; accept this with --yes" if needs_consent else None, error=SetupFailed)
+    def _confirm(self, risks: Sequence[Finding]) -> None:
+        has_hazard = report_findings(risks, to_stderr) is not None
+        if risks and not self.confirmed:
+            confirm(refusal="nothing was changed; accept this with --yes" if has_hazard else None, error=SetupFailed)
 
     def _without(self, names: Collection[str]) -> Cluster:
         hosts = tuple(host for host in self.cluster.file.hosts if host.name not in names)

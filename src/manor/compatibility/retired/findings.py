@@ -88,7 +88,16 @@ text = property(lambda self: _with_remedy(self) if _refusal(self) is None else s
 is_warning = property(lambda self: self.severity in (Severity.WARNING, Severity.HAZARD))
 refusal = property(_refusal)
 yields_to_consent = property(lambda self: self.severity is Severity.HAZARD)
+needs_consent = yields_to_consent
 dataclass_fields = _DoctorsFields()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Risk:
+    """A consequence of forgetting a node."""
+
+    text: str
+    needs_consent: bool
 
 
 class _Premises:

@@ -2,7 +2,17 @@
 
 from manor.compatibility.changes import Changes
 
-_MEMBERS = ("what", "verdict", "label", "text", "is_warning", "refusal", "yields_to_consent", "__dataclass_fields__")
+_MEMBERS = [
+    "what",
+    "verdict",
+    "label",
+    "text",
+    "is_warning",
+    "refusal",
+    "yields_to_consent",
+    "needs_consent",
+    "__dataclass_fields__",
+]
 
 CHANGES = Changes(
     members={f"findings:Finding.{name}": f"compatibility.retired.findings:{name.strip('_')}" for name in _MEMBERS},

@@ -4,6 +4,7 @@ from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
     names={
+        "provision.removal_plan:Risk": "compatibility.retired.findings:Risk",
         "provision.clusters:ASK_AGAIN_S": "client.wait:EVERY_S",
         "provision.clusters:BACK_WITHIN_S": "client.timeouts:RESTART_WITHIN_S",
         "provision.clusters:CANTAL_PORT": "ports:CANTAL_PORT",

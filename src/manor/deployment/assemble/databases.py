@@ -72,8 +72,9 @@ def find_start_first_databases(
         warnings[name] = Finding(
             Severity.WARNING,
             f"`{name}` stops before its successor starts, because two database servers would corrupt"
-            f" the volume `{volume}`; remove `order: start-first` from it",
+            f" the volume `{volume}`",
             at,
+            "remove `order: start-first` from it",
         )
     return warnings
 
@@ -89,8 +90,9 @@ def check_dumps(release: BuiltRelease) -> Iterator[Finding]:
             yield Finding(
                 Severity.WARNING,
                 f"{' and '.join(writers)} write to different parts of the volume `{volume}`,"
-                " but its backup command runs in only one; give each a volume of its own",
+                " but its backup command runs in only one",
                 release.name,
+                "give each a volume of its own",
             )
 
 

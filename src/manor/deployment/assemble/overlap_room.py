@@ -26,8 +26,8 @@ def find_crowded_updates(connection: Connection, release: BuiltRelease, role: Ro
         limit = "`max_replicas_per_node`" if obstacles[service].option == "placement" else "its reservations"
         warnings[service] = Finding(
             Severity.WARNING,
-            f"{release.name}/{service} is updated stop-first, because no node has room for an extra instance; "
-            f"to let old and new ones overlap, add a node or change {limit}",
+            f"{release.name}/{service} is updated stop-first, because no node has room for an extra instance",
+            remedy=f"to let old and new ones overlap, add a node or change {limit}",
         )
     return warnings
 

@@ -32,9 +32,9 @@ def check_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: C
     for database in sorted(set(_databases_with_wal(release))):
         yield Finding(
             Severity.WARNING,
-            f"{visible(shown_path(database))} is shipped without the changes in its -wal file;"
-            " to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it",
+            f"{visible(shown_path(database))} is shipped without the changes in its -wal file",
             release.name,
+            "to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it",
         )
 
 

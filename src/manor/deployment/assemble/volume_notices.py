@@ -48,10 +48,9 @@ def check_built_volumes(
             if volume in before and volume in daemon.seeds and before[volume] != daemon.seeds[volume]:
                 yield Finding(
                     Severity.WARNING,
-                    f"the volume `{volume}` hides files in {path}"
-                    f" that the new image of `{name}` has changed; copy them there when the service starts, or mount no"
-                    " volume over them",
+                    f"the volume `{volume}` hides files in {path} that the new image of `{name}` has changed",
                     project.at("services", name),
+                    "copy them there when the service starts, or mount no volume over them",
                 )
 
 
@@ -71,10 +70,10 @@ def _job_notices(project: Project, release: BuiltRelease) -> Iterator[Finding]:
             if isinstance(volume, DataVolume) and volume.name is None:
                 yield Finding(
                     Severity.WARNING,
-                    f"{name}: volume `{path}` is anonymous: its data is lost"
-                    f" after each run; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
-                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
+                    f"{name}: volume `{path}` is anonymous: its data is lost after each run",
                     project.at("services", name),
+                    f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
+                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 )
 
 
@@ -87,9 +86,9 @@ def _before_deploy_notices(
         if command is not None and volume.adopts and volume.name not in command.named_volumes:
             yield Finding(
                 Severity.WARNING,
-                f"{name}: in this deployment, `before-deploy` does not see"
-                f" the data in {path}; if it needs that, run `manor deploy` once more",
+                f"{name}: in this deployment, `before-deploy` does not see the data in {path}",
                 project.at("services", name),
+                "if it needs that, run `manor deploy` once more",
             )
 
 
@@ -101,9 +100,9 @@ def _mount_notices(
         if volume.name is None:
             yield Finding(
                 Severity.WARNING,
-                f"{name}: volume `{path}` is anonymous: its data is lost when the instance is replaced"
-                f" or moved; to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume",
+                f"{name}: volume `{path}` is anonymous: its data is lost when the instance is replaced or moved",
                 at,
+                f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume",
             )
         elif volume.adopts and volume.name not in existing:
             yield Finding(

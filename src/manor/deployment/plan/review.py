@@ -119,7 +119,7 @@ def check_manual_counts(
             remedy = f"`manor start {project}/{service}` starts it"
             if override.count:
                 remedy = f"`manor scale -p {project} {service}=auto` returns to the file's count"
-            yield Finding(Severity.WARNING, f"{service} {what}, which overrides the file; {remedy}")
+            yield Finding(Severity.WARNING, f"{service} {what}, which overrides the file", remedy=remedy)
     state = schedule.state_of(project)
     if state is None:
         return
@@ -128,6 +128,5 @@ def check_manual_counts(
             continue
         scheduled = schedule.role(project).jobs.get(job)
         if state.pause_of(job) and scheduled is not None and scheduled.schedule:
-            yield Finding(
-                Severity.WARNING, f"the schedule of {job} stays paused; `manor start {project}/{job}` resumes it"
-            )
+            remedy = f"`manor start {project}/{job}` resumes it"
+            yield Finding(Severity.WARNING, f"the schedule of {job} stays paused", remedy=remedy)

@@ -32,7 +32,7 @@ from manor.deployment.plan.review import check_manual_counts
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import routes_of
-from manor.findings import Finding, Severity
+from manor.findings import Finding, Severity, _with_remedy
 from manor.http.client import Client
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.model.release import ReleaseSpec
@@ -96,7 +96,7 @@ def check_native_roles(reads: Connection, directory: Path, roles: Mapping[str, P
     for finding in NativeRoles(DeployOptions(dry_run=True), directory, roles).check(reads, drafts):
         if finding.severity is Severity.ERROR:
             raise DeployFailed(str(finding))
-        lines.append(finding.message)
+        lines.append(_with_remedy(finding))
     return lines
 
 
