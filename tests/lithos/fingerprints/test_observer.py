@@ -358,6 +358,18 @@ def test_a_connection_to_a_database_port_counts_unless_it_leads_to_the_project(m
         assert outside.describe_data_use([os.getpid()]).startswith(f"connects to port {server.getsockname()[1]}")
 
 
+def test_a_client_that_comes_from_a_database_port_does_not_count(monkeypatch):
+    monkeypatch.setattr(outside, "_environments", lambda _: [])
+    monkeypatch.setattr(ipaddress.IPv4Address, "is_loopback", False)
+    with socket.create_server(("127.0.0.85", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        monkeypatch.setattr(outside, "_UNREADABLE_PORTS", {client.getsockname()[1]})
+        monkeypatch.setattr(outside, "_PORTS", set())
+        monkeypatch.setattr(outside, "_QUEUE_PORTS", set())
+        with server.accept()[0]:
+            assert outside.describe_data_use([os.getpid()]) is None
+            assert not outside.uses_outside_database([os.getpid()], set())
+
+
 @pytest.mark.parametrize(
     ("name", "value", "is_sign"),
     [

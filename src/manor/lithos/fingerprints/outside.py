@@ -84,8 +84,9 @@ def _peers(pids: Collection[int], ports: Collection[int]) -> list[tuple[str, int
             sockets = list(read_sockets(str(pid), "tcp"))
             with contextlib.suppress(FileNotFoundError):  # IPv6 is off
                 sockets += read_sockets(str(pid), "tcp6")
-            remotes = [
-                socket.remote for socket in sockets if socket.state != LISTEN and port_of(socket.remote) in ports
-            ]
+            # An incoming connection has whichever port its client or a translation of addresses has chosen.
+            listening = {port_of(socket.local) for socket in sockets if socket.state == LISTEN}
+            outgoing = (socket.remote for socket in sockets if port_of(socket.local) not in listening)
+            remotes = [remote for remote in outgoing if port_of(remote) in ports]
             return [(str(address_of(one)), port_of(one)) for one in remotes if not address_of(one).is_loopback]
     return []
