@@ -14,6 +14,7 @@ import pytest
 
 from manor.kernel import mounts
 from manor.kernel.files import write_whole
+from manor.lithos.formats.switch_request import SwitchRequest, request_switch
 from tests.lithos.machine import SLEEPER, Machine
 from tests.waiting import wait_until
 
@@ -145,6 +146,27 @@ def test_a_broken_neighbour_does_not_block_a_switch(machine: Machine) -> None:
     warnings = [line for line in switched.stderr.splitlines() if "other.yaml" in line]
     assert len(warnings) == 1 and warnings[0].startswith("warning: ")
     assert json.loads((machine.root / "processes/shop.yaml").read_text())["web"]["instances"] == 2
+
+
+def test_the_master_does_a_switch_for_root_and_leaves_a_refusal_to_the_program(machine: Machine) -> None:
+    def switch(entries, **options):
+        request = SwitchRequest("shop", str(machine.new_processes(entries)), **options)
+        return request_switch(request, 60, str(machine.run_dir))
+
+    machine.image("first", {"web": SLEEPER})
+    installed = machine.processes({"web": WEB})
+    assert switch({}) is None, "no master runs"
+    machine.start()
+    machine.wait_states(web_0="ready")
+    assert (machine.run_dir / "switch").stat().st_mode & 0o777 == 0o600
+    assert switch({"web": {**WEB, "instances": 2}}) == []
+    machine.wait_states(web_0="ready", web_1="ready")
+
+    before, broken = installed.read_bytes(), {"web": WEB, "other": {**WEB, "config": "/config/missing.yaml"}}
+    assert switch(broken) is None
+    assert installed.read_bytes() == before
+    [warning] = switch(broken, keep_going=True)
+    assert warning.startswith("warning: ") and "missing.yaml" in warning
 
 
 def test_a_processes_file_that_is_none_stops_nothing(machine: Machine) -> None:

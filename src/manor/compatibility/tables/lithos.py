@@ -26,6 +26,7 @@ CHANGES = Changes(
     },
     names={
         "lithos.commands.options:guarded": "run_reporting_errors",
+        "lithos.commands.options:require_sandbox": "lithos.master.bootstrap:require_sandbox",
         "lithos.commands.scan:Shown": "RunningInstance",
         "lithos.commands.stop:was_stopped": "lithos.instance.stop_marker:was_stopped",
         "lithos.commands.tree:execute_again": "reexec",

@@ -10,9 +10,9 @@ from pathlib import Path
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
 from manor.findings import warning_line
-from manor.lithos.commands.options import add_config, is_verbose, parser, require_sandbox, run_reporting_errors
+from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
-from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.master.bootstrap import read_master_config, require_sandbox
 from manor.lithos.validation.machine_config import Alternate
 from manor.lithos.validation.report import check, check_container_file
 

@@ -21,7 +21,7 @@ from manor.kernel import process
 from manor.kernel.process import is_alive
 from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.commands.detach import fork_to_background
-from manor.lithos.commands.options import add_log_options, parser, require_sandbox, run_reporting_errors
+from manor.lithos.commands.options import add_log_options, parser, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
 from manor.lithos.commands.stop import stop_commands, stop_on_hangup
 from manor.lithos.errors import Fatal, StartRefused
@@ -49,7 +49,7 @@ from manor.lithos.instance.start import (
 from manor.lithos.instance.stop_marker import was_stopped
 from manor.lithos.instance.terminal_access import lent_terminal
 from manor.lithos.log import log, open_log
-from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.master.bootstrap import read_master_config, require_sandbox
 from manor.lithos.master.file_watcher import FileWatcher
 from manor.lithos.process_config import ConfigError, SandboxConfig, sandbox_of
 from manor.lithos.validation.machine_config import ConfiguredSandbox, locate_finding, read_configured

@@ -12,9 +12,8 @@ from pathlib import Path
 from manor import VERSION
 from manor.config.errors import ManorError
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.log import level_number
-from manor.model.names import is_plain_name
 
 
 def parser(program: str, description: str) -> argparse.ArgumentParser:
@@ -49,14 +48,6 @@ def _log_level(text: str) -> str:
             f"`{text}` is not a log level; write error, warn, info, debug or trace"
         ) from None
     return text
-
-
-def require_sandbox(places: Places, name: str) -> None:
-    """Raise Fatal unless the name is valid and has a sandbox, its own or the default."""
-    if not is_plain_name(name):
-        raise Fatal(f"`{name}` cannot be the name of a sandbox; see {places.sandboxes}")
-    if not places.effective_sandbox_file(name).exists():
-        raise Fatal(f"there is no sandbox `{name}`; make {places.sandbox_file(name)}")
 
 
 def is_verbose() -> bool:

@@ -8,20 +8,17 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
-from manor.config.dialect import LITHOS
-from manor.config.loader import read_bounded
 from manor.findings import warn
-from manor.kernel.files import write_whole
-from manor.lithos.commands.options import is_verbose, parser, require_sandbox, run_reporting_errors
-from manor.lithos.errors import LithosError
+from manor.lithos.commands.options import is_verbose, parser, run_reporting_errors
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
+from manor.lithos.formats.switch_request import SwitchRequest
 from manor.lithos.instance.host import require_root
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.lock import running_master
-from manor.lithos.validation.machine_config import Alternate
-from manor.lithos.validation.report import check
+from manor.lithos.master.switching import install_processes
 
 PROGRAM = "lithos_switch"
 
@@ -51,23 +48,8 @@ def run(options: argparse.Namespace) -> int:
     say = print if options.verbose or is_verbose() else lambda _: None
     require_root(PROGRAM)
     _, places = read_master_config(options.master)
-    sandbox = options.sandbox
-    require_sandbox(places, sandbox)
-    text = read_bounded(options.new_config, str(options.new_config), LITHOS)
-    alternate = Alternate(sandbox, str(options.new_config), text)
-    report = check(places, alternate, say, keep_going=options.keep_going)
-    others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
-    for line in (*report.warnings, *others):
-        warn(line)
-    if refusals := [*report.errors, *report.sandboxes.get(sandbox, ())]:
-        print("\n".join(refusals), file=sys.stderr)
-        raise LithosError("refused, nothing was changed")
-    target = places.processes_file(sandbox)
-    try:
-        write_whole(target, text, durable=True)
-    except OSError as error:
-        raise LithosError(f"cannot write {target}: {error.strerror}") from error
-    say(f"installed {target}")
+    request = SwitchRequest(options.sandbox, str(options.new_config), options.keep_going)
+    install_processes(places, request, partial(print, file=sys.stderr), say)
     master = running_master(places.pid_file)
     if master is None:
         warn(f"no lithos_tree runs for {options.master}; the file takes effect when it starts")

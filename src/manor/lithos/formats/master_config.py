@@ -13,6 +13,7 @@ import msgspec
 from manor.config.units import AbsolutePath, Check, Pattern
 from manor.lithos.formats.field_types import ID_MAX, OptionPath, PortRanges, Span, Timeout, span_up_to
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.lithos.formats.switch_request import DEFAULT_RUNTIME_DIR
 
 DEFAULT_MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")
 # 4096 ranges, above those that useradd puts in /etc/subuid and below 2**31, which some programs read as negative.
@@ -56,7 +57,7 @@ class MasterConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     sandboxes_dir: str = "sandboxes"
     processes_dir: str = "processes"
-    runtime_dir: AbsolutePath = "/run/lithos"
+    runtime_dir: AbsolutePath = DEFAULT_RUNTIME_DIR
     state_dir: str = "state"
     log_dir: AbsolutePath = "/var/log/lithos"
     log_level: LogLevel = "warn"

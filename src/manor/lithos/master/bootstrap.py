@@ -9,6 +9,7 @@ from typing import Final
 from manor.lithos.errors import Fatal
 from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.process_config import ConfigError, read_master
+from manor.model.names import is_plain_name
 
 PROCESS_NAME: Final = "lithos_tree"
 MULTIPROC_DIR: Final = "PROMETHEUS_MULTIPROC_DIR"
@@ -29,3 +30,11 @@ def read_master_config(path: Path) -> tuple[MasterConfig, Places]:
     except ConfigError as error:
         raise Fatal(str(error)) from error
     return config, Places.of(config, path)
+
+
+def require_sandbox(places: Places, name: str) -> None:
+    """Raise Fatal unless the name is valid and has a sandbox, its own or the default."""
+    if not is_plain_name(name):
+        raise Fatal(f"`{name}` cannot be the name of a sandbox; see {places.sandboxes}")
+    if not places.effective_sandbox_file(name).exists():
+        raise Fatal(f"there is no sandbox `{name}`; make {places.sandbox_file(name)}")

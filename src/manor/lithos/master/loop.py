@@ -69,6 +69,7 @@ from manor.lithos.master.shipped_watcher import watch_shipped_volumes
 from manor.lithos.master.signals import SignalReader
 from manor.lithos.master.stale_watcher import watch_stale_copies
 from manor.lithos.master.store_guard import StoreGuard
+from manor.lithos.master.switch_server import serve_switches
 from manor.lithos.master.threads import in_thread
 from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
@@ -220,6 +221,7 @@ class Master:
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
         self._spawn("", self._keep_up())
+        self._spawn("", serve_switches(self._host.places, self._want_restart))
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
         if (interval_s := watchdog_interval_s()) is not None:

@@ -26,6 +26,7 @@ import msgspec
 from manor.config.units import Check, Length, Mode
 from manor.kernel import pidfds
 from manor.kernel.files import UNFINISHED, sync_directory, write_whole
+from manor.lithos.formats.switch_request import SwitchRequest, request_switch
 from manor.verwalter.render.errors import CommandFailed
 from manor.verwalter.render.limits import Limits
 
@@ -237,7 +238,20 @@ class RootCommand(_Command, frozen=True, kw_only=True, tag="RootCommand"):
     def execute(self, task: Task) -> None:
         argv = [expand(text, task.names) for text in self.argv]
         task.announce("RootCommand", argv)
-        task.run(argv if os.geteuid() == 0 else [*SUDO, *argv], as_root=True)
+        if not _switch_in_master(argv, task):
+            task.run(argv if os.geteuid() == 0 else [*SUDO, *argv], as_root=True)
+
+
+def _switch_in_master(argv: Sequence[str], task: Task) -> bool:
+    """Leave a plain `lithos_switch` to the running lithos. Return whether that has installed the file."""
+    match argv:
+        case ["lithos_switch", sandbox, file, *options] if options in ([], ["--keep-going"]) and not task.dry_run:
+            request = SwitchRequest(sandbox, str(task.directory / file), keep_going=bool(options))
+            warnings = request_switch(request, task.timeout_s)
+            for line in warnings or ():
+                task.say(line)
+            return warnings is not None
+    return False
 
 
 class Sh(_Command, frozen=True, kw_only=True, tag="Sh"):
