@@ -194,6 +194,7 @@ class Reports:
     def __init__(self) -> None:
         self.latest: dict[str, InputReport] = {}
         self.revision = 0  # counts changes other than that of `schedule`
+        self.urgent_revision = 0  # likewise, but without those of `sandboxes` and `roles`, which others soon follow
         self.listeners: set[Callable[[], None]] = set()  # called after each revision
         self.clock_offsets_ms: dict[str, int] = {}  # by id: how far the node's clock was ahead in its last report
 
@@ -222,9 +223,11 @@ class Reports:
         moved = _move_times(InputReport(**asdict(report)), now_ms - report.at)
         before = self.latest.get(report.id)
         self.latest[report.id] = moved
-        if before is not None and _essence(before) == _essence(moved):
+        old, new = before and _essence(before), _essence(moved)
+        if before is not None and old == new:
             return before.schedule != report.schedule
         self.revision += 1
+        self.urgent_revision += old is None or replace(old, sandboxes=new.sandboxes, roles=new.roles) != new
         for listener in self.listeners:
             listener()
         return True
@@ -243,6 +246,7 @@ class Reports:
         }
         self.latest[id] = replace(report, instances=instances)
         self.revision += 1
+        self.urgent_revision += 1
 
     def forget_others(self, own_id: str) -> None:
         """Drop other nodes' reports when the leadership ends."""

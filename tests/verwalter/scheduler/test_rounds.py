@@ -6,11 +6,13 @@ import asyncio
 import functools
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
+from manor.model.reports import NodeReport, Sandbox
 from manor.model.schedule import Envelope
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.scenario import Event, Scenario
@@ -143,6 +145,38 @@ def test_an_action_cuts_the_pause_after_a_slow_round_short():
     times.ended(14.0, 15.0, ok=True)
     times.wake("report", 15.0)
     assert times.next_at() == 17.0  # or a series of actions would postpone all other rounds
+
+
+@pytest.mark.parametrize(
+    ("engine", "state", "counts"),
+    [
+        ("roles", {"shop": {"version": "v1"}}, False),
+        ("roles", {"shop": {"runs": {"migrate-1": {}}}}, True),
+        ("roles", {"_cluster": {"volumes": {"shop/data": {"host": "a", "ts": 1}}}}, True),
+        ("roles", {"_cluster": {"volume_operations": {"1": {}}}}, True),
+        ("lua", {}, True),
+    ],
+)
+def test_a_report_gets_a_round_as_soon_as_the_scheduler_can_use_it(tmp_path, monkeypatch, engine, state, counts):
+    async def run(_document):
+        scheduler.inputs.append(None)
+        return Result(schedule={"state": state})
+
+    def delay_after(**fields):
+        delays.clear()
+        rounds.reports.put(NodeReport(id="1", hostname="a", at=0, **fields), 0)
+        rounds.wake_for_report()
+        return delays[0] if delays else None
+
+    scheduler, delays = Scheduler({}), []
+    scheduler.run, scheduler.loaded = run, SimpleNamespace(engine=engine)
+    rounds = rounds_of(leader().node, scheduler, tmp_path)
+    asyncio.run(run_rounds(rounds, scheduler, 2))
+    monkeypatch.setattr(rounds, "wake", lambda _reason, after_s=0: delays.append(after_s))
+    assert delay_after() == 0
+    assert delay_after(schedule="stored") == (0 if counts else None)
+    assert delay_after(sandboxes={"shop": Sandbox(images={"web.1": None})}) == 0.1
+    assert delay_after(reboot_pending=True) == 0
 
 
 def test_slow_queries_are_repeated_less_often():

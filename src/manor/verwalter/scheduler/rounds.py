@@ -32,12 +32,14 @@ from manor.model.schedule import (
     ancestors_of,
     canonical_of_decoded,
     differences,
+    found_at,
     in_order,
     is_same_json,
     parse_result,
     share_unchanged,
 )
 from manor.model.versions import version_key
+from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 from manor.verwalter.event_loop import run_due_timers
 from manor.verwalter.metadata import Tree
@@ -56,6 +58,7 @@ from manor.verwalter.scheduler.input import build_input, moment
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.scheduler.worker import as_json
+from manor.volumes.pin import State
 
 log = logging.getLogger(__name__)
 
@@ -66,6 +69,7 @@ _ACTION_PAUSE_MAX_S: Final = 2.0  # a client waits for the response
 _METRICS_PAUSE_MAX_S: Final = 5.0  # so that slow results are replaced before they are stale
 BURST_S: Final = 2.0  # of pauses may be owed, so that a change in a quiet cluster never waits
 ACKNOWLEDGEMENT_S: Final = 0.003  # per node: about the time that the leader needs to serve it a schedule
+_FOLLOWED_WITHIN_S: Final = 0.1
 IDLE_S: Final = 30.0
 SAME_METRICS_S: Final = 2.0
 AFTER_FAILURE_S: Final = 1.0
@@ -155,7 +159,8 @@ class Rounds:
         self._load_interrupted = asyncio.Event()
         self._loading = asyncio.Lock()
         self._purity_checked: Runner | None = None
-        self._reports_revision = 0
+        self._revisions = 0, 0  # of the reports: `revision` and `urgent_revision`
+        self._counts_acknowledgements = True
         self._states: dict[str, str] = {}  # of the nodes, as the last round may have seen them
         self._stepped_ms = 0  # the sum of the clock's steps
         self._stepped_at_schedule_ms: int | None = None  # when the last schedule was made; None if before this process
@@ -266,10 +271,17 @@ class Rounds:
     def wake_for_report(self, reason: str = "report") -> None:
         """Request a round for a changed report.
 
-        If it only acknowledges a schedule, wait for the other nodes to do the same.
+        An image that has arrived, or a finished render, shares the round of what follows it. The acknowledgement of a
+        schedule gets one only if the scheduler counts those, and then waits for the other nodes to send theirs.
         """
-        is_urgent, self._reports_revision = self._reports_revision != self.reports.revision, self.reports.revision
-        self.wake(reason, after_s=0.0 if is_urgent else ACKNOWLEDGEMENT_S * len(self.node.membership.known))
+        revision, urgent_revision = self._revisions
+        self._revisions = self.reports.revision, self.reports.urgent_revision
+        if urgent_revision != self.reports.urgent_revision:
+            self.wake(reason)
+        elif revision != self.reports.revision:
+            self.wake(reason, after_s=_FOLLOWED_WITHIN_S)
+        elif self._counts_acknowledgements:
+            self.wake(reason, after_s=ACKNOWLEDGEMENT_S * len(self.node.membership.known))
 
     def restore(self, envelope: Envelope) -> None:
         """Make a past schedule the only parent of the next round."""
@@ -397,6 +409,7 @@ class Rounds:
         leadership.times.ended(began, time.monotonic(), ok=True)
         if next_run is not None:
             leadership.times.wake("next_run", time.monotonic() + max(0.0, (next_run - now_ms) / 1000 - took_s))
+        self._counts_acknowledgements = not _is_built_in(runner) or _awaits_storage(envelope)
         node.published(envelope)
         self._stepped_at_schedule_ms = stepped_ms  # the clock may have stepped during the round
         if node.unstored_s() > UNSTORED_S_MAX:
@@ -423,8 +436,7 @@ class Rounds:
 
     def _on_present_clock(self, parents: tuple[Envelope, ...], wall_ms: int, runner: Runner) -> tuple[Envelope, ...]:
         step_ms = 0 if self._stepped_at_schedule_ms is None else self._stepped_ms - self._stepped_at_schedule_ms
-        is_built_in = runner.loaded is not None and runner.loaded.engine == "roles"
-        return on_present_clock(parents, self._last_schedule, step_ms, wall_ms, has_role_state=is_built_in)
+        return on_present_clock(parents, self._last_schedule, step_ms, wall_ms, has_role_state=_is_built_in(runner))
 
     async def _complete(self, result: Result, round_input: RoundInput) -> tuple[Outcome, str]:
         """Validate a result, add endpoints and the service map, and hash it. The leadership may end meanwhile."""
@@ -526,6 +538,18 @@ class Rounds:
         except (SchedulerFailed, SchedulerLoadFailed) as error:
             shadow.error = str(error)
         shadow.last_ms = round_ms(time.monotonic() - began)
+
+
+def _is_built_in(runner: Runner) -> bool:
+    return runner.loaded is not None and runner.loaded.engine == "roles"
+
+
+def _awaits_storage(envelope: Envelope) -> bool:
+    """Return whether the built-in scheduler has a job, a new volume or an operation that nodes must store first."""
+    schedule = decode_schedule(envelope)
+    has_runs = any(found_at(state, "runs") for state in (envelope.data.get("state") or {}).values())
+    has_choices = any(pin.state is State.CHOSEN for pin in schedule.pins_or_empty.values())
+    return has_runs or has_choices or bool(found_at(schedule, "state", "_cluster", "volume_operations"))
 
 
 def _metrics_pause_s(interval_s: float, took_s: float) -> float:
