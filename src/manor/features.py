@@ -30,6 +30,7 @@ class Feature(StrEnum):
     MAINTENANCE = "maintenance"
     MANUAL_RUNS = "manual-runs"  # `manor run JOB` counts as a run of that job
     ONE_OFF = "one-off"  # `lithos_cmd --one-off`, and its options for the process
+    ONE_TRIP = "one-trip"  # it takes an upload, its release and the action in a row, and stops at a failure
     ONE_WRITER = "one-writer"  # it locks databases, and stops a renamed daemon before its successor starts
     PAUSED_JOBS = "paused-jobs"
     PROCESSES = "processes"  # `lithos_ps --processes`

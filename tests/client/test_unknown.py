@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.client.push import _Push
+from manor.client.push import Push
 from manor.config.errors import ManorError
 from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
@@ -71,4 +71,4 @@ def test_the_copies_of_a_node_without_a_report_are_unknown():
 def test_a_node_without_a_report_may_have_the_sandbox(chosen):
     push = SimpleNamespace(options=SimpleNamespace(sandbox="shop", nodes=chosen))
     with pytest.raises(ManorError, match="no response from b, so it is unknown whether the sandbox `shop` exists"):
-        _Push._targets(push, {"a": NodeInfo(report=NodeReport(id="1", hostname="a", at=0)), "b": NodeInfo()})
+        Push._targets(push, {"a": NodeInfo(report=NodeReport(id="1", hostname="a", at=0)), "b": NodeInfo()})

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 from manor.client import wait as waiting
 from manor.client.changes import may_have_arrived
+from manor.client.responses import Responses
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import (
@@ -31,7 +32,7 @@ from manor.client.wait import (
     to_stderr,
 )
 from manor.config.errors import ManorError
-from manor.http.client import Client, ClientError, NoAnswer, NoConnection, Refused
+from manor.http.client import Call, Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.actions import Action, ActionResult, read_result
 from manor.model.responses import CurrentSchedule
 
@@ -46,7 +47,7 @@ class Connection:
     def __init__(self, agent: Client, say: Say = to_stderr) -> None:
         self.agent = agent
         self.say = say
-        self._responses: dict[tuple[str, Any], tuple[float, Any]] = {}
+        self._responses = Responses(agent, MAX_AGE_S)
         self._led_at = -math.inf
         self._schedule_hash = ""
 
@@ -56,11 +57,11 @@ class Connection:
     def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
         """Return a response that is neither older than MAX_AGE_S, nor than this connection's last change or wait."""
-        expires_at, response = self._responses.get((path, into), (-math.inf, None))
-        if now() >= expires_at:
-            response = self._retry(lambda: self.agent.get(path, into))
-            self._responses[path, into] = now() + MAX_AGE_S, response
-        return response
+        return self._retry(lambda: self._responses.get(path, into))
+
+    def read_ahead(self, *paths: str) -> None:
+        """Request in one round trip what `get` is about to be asked for."""
+        self._responses.read_ahead(paths)
 
     def view(self, *, needs_leader: bool = False) -> ClusterView:
         """Return the cluster. A command that changes it needs a leader's view, which has all reports."""
@@ -73,14 +74,21 @@ class Connection:
         """
         return read_result(self._send_action(action.to_document()))
 
+    def prepare_call(self, action: Action) -> Call:
+        """Return the request of an action that the caller sends once, together with others."""
+        return Call("POST", "/v1/action", self._prepare_change(action.to_document()))
+
+    def _prepare_change(self, document: dict[str, Any]) -> dict[str, Any]:
+        self._responses.clear()
+        return {**document, "request_id": secrets.token_hex(8)}
+
     def _send_action(self, document: dict[str, Any]) -> Any:
         """Send an action, and again while the leader changes or a node restarts.
 
         The id tells the scheduler that it is the same one. Once the action may have lasted, a failure says so: an older
         scheduler may be refusing its repetition.
         """
-        self._responses.clear()
-        request = {**document, "request_id": secrets.token_hex(8)}
+        request = self._prepare_change(document)
         failures: list[ClientError] = []
 
         def send() -> Any:

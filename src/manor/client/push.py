@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +27,7 @@ from manor.client.wait import Done, Outcome, Waiting, poll, queried_node, retry
 from manor.config.errors import ManorError
 from manor.delivery import rsync
 from manor.delivery.attributes import runs_without_attributes
-from manor.delivery.batches import Range, count_bytes
+from manor.delivery.batches import Range, count_bytes, read_batch
 from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
 from manor.delivery.manifest import Manifest, build
@@ -40,7 +40,7 @@ from manor.delivery.scratch import remove_abandoned_scratch, scratch_directory
 from manor.delivery.source import Source, find_source
 from manor.delivery.times import format_times
 from manor.delivery.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
-from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.http.client import Call, Client, ClientError, NoConnection, Refused
 from manor.model.responses import NodeInfo, Status
 
 TRIES: Final = 3  # uploads to one node that make no progress; also nodes tried, if their disks fail
@@ -71,6 +71,13 @@ class Options:
 
 def push(options: Options, agent: Client, display: Display) -> int:
     """Return the exit status: 0, or 1 if a node did not get the image. Raises ManorError."""
+    with open_push(options, agent, display) as pushing:
+        return pushing.run()
+
+
+@contextlib.contextmanager
+def open_push(options: Options, agent: Client, display: Display) -> Iterator[Push]:
+    """Read an image's manifest, and yield what delivers it. Raises ManorError."""
     source = find_source(options.image)
     name = options.name or source.name
     if name is None:
@@ -86,9 +93,8 @@ def push(options: Options, agent: Client, display: Display) -> int:
         else:
             manifest, set_id = inside.read(source.root)
         if set_id and not os.path.lexists(source.root / PRIVILEGES_FILE):
-            display.say(f"{name}: {set_id} files with set-id bits are delivered without them")
-        pushing = _Push(options, agent, display, source, name, manifest, inside)
-        return pushing.run(release)
+            say_once(display, f"{name}: {set_id} files with set-id bits are delivered without them")
+        yield Push(options, agent, display, source, name, manifest, inside, release)
 
 
 def _release(options: Options, image: str) -> bytes | None:
@@ -114,7 +120,9 @@ class _Interrupted(DeliveryError):
 
 
 @dataclass(slots=True)
-class _Push:
+class Push:
+    """One image's delivery. `run` takes all steps; a caller may instead send the `…_call`s of a small one itself."""
+
     options: Options
     agent: Client
     display: Display
@@ -122,17 +130,50 @@ class _Push:
     name: str
     manifest: Manifest
     inside: IdMapped | None
+    release: bytes | None
 
-    def run(self, release: bytes | None) -> int:
-        options, display = self.options, self.display
+    def begin_call(self, query: str = "") -> Call:
+        return Call(
+            "POST", f"/v1/delivery/begin{query}", self._fields | {"manifest": self.manifest.text.decode("ascii")}
+        )
+
+    def batch_call(self, ranges: Iterable[Range]) -> Call:
+        open_object = object_opener(self.source.root, self.manifest, self.inside)
+        return Call("PUT", self._objects_path, read_batch(ranges, open_object))
+
+    def commit_call(self, query: str = "") -> Call:
+        fields, times = self._fields | {"id": self.manifest.id}, self.options.times
+        if times is not None:
+            fields["times"] = format_times(times.get(entry.path, 0) for entry in self.manifest.entries)
+        return Call("POST", f"/v1/delivery/commit{query}", fields)
+
+    def spread_call(self, hosts: Iterable[str]) -> Call:
+        return Call("POST", "/v1/delivery/spread", self._fields | {"id": self.manifest.id, "nodes": sorted(hosts)})
+
+    @property
+    def _fields(self) -> dict[str, str]:
+        return {"sandbox": self.options.sandbox, "name": self.name}
+
+    @property
+    def _objects_path(self) -> str:
+        return f"/v1/delivery/objects/{self.options.sandbox}/{flat(self.name)}/{self.manifest.id}"
+
+    def announce(self, targets: Iterable[str]) -> None:
+        size = sum(entry.size for entry in self.manifest.objects.values())
+        title = self.options.title or f"{self.options.sandbox}/{self.name}"
+        say_detail(self.display, f"{title} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
+
+    def report_end(self, targets: Sequence[str], failed: Sequence[str] = ()) -> None:
+        self.display.done({"image": self.name, "id": self.manifest.id, "nodes": targets, "failed": list(failed)})
+
+    def run(self) -> int:
+        options = self.options
         nodes = self._nodes_with_reports()
         targets = self._targets(nodes)
         asked = self._request(self.agent, "GET", "/v1/status", None, Status).hostname
         if self.manifest.version > 1:
             self._negotiate_format(asked, targets, nodes)
-        size = sum(entry.size for entry in self.manifest.objects.values())
-        title = options.title or f"{options.sandbox}/{self.name}"
-        say_detail(display, f"{title} ({self.manifest.id[:8]}, {size >> 20} MiB) to {', '.join(targets)}")
+        self.announce(targets)
         if options.dry_run:
             return 0
         first = self._deliver_to_first(asked, targets, nodes)
@@ -140,9 +181,9 @@ class _Push:
         missing = self._spread(others, nodes, None if first == asked else first) if others else []
         if missing and options.wait == "all":
             return 1
-        if release is not None:
-            missing += [host for host in self._publish(release) if host in targets]
-        display.done({"image": self.name, "id": self.manifest.id, "nodes": targets, "failed": missing})
+        if self.release is not None:
+            missing += [host for host in self._publish(self.release) if host in targets]
+        self.report_end(targets, missing)
         return 1 if missing and options.wait == "all" else 0
 
     def _nodes_with_reports(self) -> Mapping[str, NodeInfo]:
@@ -241,12 +282,10 @@ class _Push:
         """Upload the image to one node. Raises DeliveryError, ClientError."""
         way = self.options.way if through is None and agent is None else self.options.way.to_node(host)
         agent, query = agent or self.agent, "" if through is None else f"?node={quote(through)}"
-        what = {"sandbox": self.options.sandbox, "name": self.name}
         failures, least_left = 0, float("inf")
         while True:
             self.display.node(host, "waiting")
-            body = {**what, "manifest": self.manifest.text.decode("ascii")}
-            begun = self._request(agent, "POST", f"/v1/delivery/begin{query}", body, BegunDelivery)
+            begun = self._request(agent, *self.begin_call(query), BegunDelivery)
             if begun.state == "have":
                 break
             ranges = wanted_ranges(self.manifest, begun)
@@ -257,7 +296,7 @@ class _Push:
                 if ranges and not (begun.batches and self._send_batches(agent, query, ranges, on_percent)):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
-                self._request(agent, "POST", f"/v1/delivery/commit{query}", what | self._commit_fields(), object)
+                self._request(agent, *self.commit_call(query), object)
                 break
             except (Corrupt, _Interrupted, rsync.RsyncFailed) as error:
                 failures += 1
@@ -266,21 +305,14 @@ class _Push:
                     raise DeliveryError(f"{host}: {error}") from error
         self.display.node(host, "ready")
 
-    def _commit_fields(self) -> dict[str, str]:
-        fields, times = {"id": self.manifest.id}, self.options.times
-        if times is not None:
-            fields["times"] = format_times(times.get(entry.path, 0) for entry in self.manifest.entries)
-        return fields
-
     def _send_batches(self, agent: Client, query: str, ranges: list[Range], on_percent: Callable[[int], None]) -> bool:
         """Upload through the API. Returns False if rsync has to do it."""
-        if _needs_rsync(agent, self.options.way):
+        if needs_rsync(agent, self.options.way):
             return False
-        path = f"/v1/delivery/objects/{self.options.sandbox}/{flat(self.name)}/{self.manifest.id}{query}"
         open_object = object_opener(self.source.root, self.manifest, self.inside)
         try:
             with _delivery_errors():
-                upload_objects(agent, path, ranges, open_object, on_percent)
+                upload_objects(agent, self._objects_path + query, ranges, open_object, on_percent)
         except NoConnection as error:
             raise _Interrupted(str(error)) from error
         except Refused as error:
@@ -295,7 +327,7 @@ class _Push:
         """Get the image to the other nodes, and return those that failed."""
         if self.options.direct:
             return self._send_to_each(others, nodes)
-        what = {"sandbox": self.options.sandbox, "name": self.name, "id": self.manifest.id}
+        what = self._fields | {"id": self.manifest.id}
         try:
             spread = Spread(self.agent, self.display, what, others, source)
             return spread.run(self.options.wait, self.options.timeout_s)
@@ -346,7 +378,7 @@ def report_publication(release: str, response: Publication, display: Display) ->
     return list(errors)
 
 
-def _needs_rsync(agent: Client, way: rsync.RsyncTransport) -> bool:
+def needs_rsync(agent: Client, way: rsync.RsyncTransport) -> bool:
     """Whether the user gave options for rsync, or the API would carry the image over a network in clear text."""
     url = urlsplit(agent.url if "://" in agent.url else f"http://{agent.url}")
     has_own_login = agent.through is None and replace(way, logins=()) != DEFAULT_TRANSPORT

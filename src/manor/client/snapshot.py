@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from manor.client.responses import Responses
 from manor.client.wait import Unknown, retry
 from manor.http.client import Client, Refused
 from manor.model.responses import InstanceInfo, Kind, NodeInfo, Problem, RoleInfo, Status
@@ -56,7 +57,7 @@ class ClusterSnapshot:
         self.waited_s = waited_s
         self.forwarded_to: str | None = None  # while that node has not responded
         self._agent = agent
-        self._responses: dict[tuple[str, Any], Any] = {}
+        self._responses = Responses(agent)
         self._is_led = False  # as shown by a part that has been read
 
     @classmethod
@@ -73,9 +74,11 @@ class ClusterSnapshot:
     @overload
     def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
-        if (path, into) not in self._responses:
-            self._responses[path, into] = self._agent.get(path, into)
-        return self._responses[path, into]
+        return self._responses.get(path, into)
+
+    def read_ahead(self, *paths: str) -> None:
+        """Request in one round trip the parts that a condition is sure to read."""
+        self._responses.read_ahead(paths)
 
     def get_from(self, node: str, path: str, into: type[T]) -> T:
         """Return the response of another node, to which the queried one forwards the request."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
-from typing import Protocol, TypeVar
+from dataclasses import replace
+from typing import Final, Protocol, TypeVar
 
 from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
@@ -17,15 +18,31 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
 from manor.deployment.queries import fetch_role
-from manor.deployment.release import BuiltRelease
+from manor.deployment.read_ahead import read_projects_ahead
+from manor.deployment.release import BuiltRelease, Overtaken
 from manor.deployment.session import Session
 from manor.findings import Finding
 
 Compiled = TypeVar("Compiled")
+_RESTARTS_MAX: Final = 5
 
 
 def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, options: DeployOptions) -> dict[str, str]:
-    """Deploy a project, and return the new versions by role. Raises ManorError."""
+    """Deploy a project, and return the new versions by role. Raises ManorError.
+
+    If another deployment comes first, nothing that this one has checked holds any longer, so it starts over.
+    """
+    for _ in range(_RESTARTS_MAX):
+        try:
+            return _deploy(session, project, data, options)
+        except Overtaken as overtaken:
+            session.note(f"{overtaken}; checking this deployment against that")
+    return _deploy(session, project, data, options)
+
+
+def _deploy(
+    session: Session, project: Deployable[Compiled], data: DataAccess, options: DeployOptions
+) -> dict[str, str]:
     connection = session.connection
     review = Review.of(options, session.note, is_deployment=True)
 
@@ -33,6 +50,7 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
     with ExitStack() as workspace:
         # Compile, and refuse at once what needs no images to tell, because a build may take minutes.
         compiled = project.compile(session, review, workspace)
+        checked_against = {name: _versions_in_force(connection, name) for name in project.names}
         for name in project.names:
             check_role_version(name, options.version or "v1")
         if options.backup and not options.dry_run:
@@ -43,9 +61,10 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
 
         # Build, also in a dry run: only the images tell which services would change.
         built = project.build(session, compiled, review, workspace)
-        releases = [record_origin(release, provenance) for release in built]
+        releases = [replace(record_origin(one, provenance), replaces=checked_against[one.name]) for one in built]
 
         # Check the releases against the cluster as it is after the build.
+        read_projects_ahead(connection, project.names)
         releases = admit_releases(connection, releases, review)
         review.report(check_overrides(connection, releases))
 
@@ -64,7 +83,7 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
         # Execute.
         if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
             data.back_up(changing)
-        plans = deliver_releases(session, plans, options.version)
+        plans = deliver_releases(session, plans, options.version, options.allow_empty)
 
     with warning_of_disruptions(session, plans):
         execute_plans(session, plans, options)
@@ -75,8 +94,16 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
     return new_versions(plans)
 
 
+def _versions_in_force(connection: Connection, name: str) -> list[str]:
+    """Return the version that runs or is rolled out, and those that a rollback would bring back."""
+    role = fetch_role(connection, name)
+    return sorted(filter(None, {role.destination, role.version, role.rollback_to or None}))
+
+
 def _compare(connection: Connection, release: BuiltRelease, options: DeployOptions) -> Change:
     role = fetch_role(connection, release.name)
+    if role.destination is not None and role.destination not in (release.replaces or ()):
+        raise Overtaken(release.name, role.destination)
     return deployment_of(connection, release, role, release.orphans, dry_run=options.dry_run)
 
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
+from manor.client.connection import Connection
 from manor.client.wait import retry
 from manor.deployment.release import BuiltRelease
 from manor.http.client import Client
 from manor.model.responses import NodeInfo
 
 
-def undelivered_images(agent: Client, release: BuiltRelease) -> dict[str, Path]:
+def undelivered_images(agent: Client | Connection, release: BuiltRelease) -> dict[str, Path]:
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
     nodes = retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
     live = [node for node in nodes.values() if node.state != "dead"] or [NodeInfo()]

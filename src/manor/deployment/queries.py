@@ -41,13 +41,20 @@ def fetch_release(agent: Client | Connection, project: str, version: str | None)
 
 def fetch_base(agent: Client | Connection, project: str, version: str | None = None) -> ReleaseBase:
     """Return what a release is built on. A connection shares the response with `fetch_release`."""
-    path = f"/v1/delivery/base/{project}" + (f"/{version}" if version else "")
-    return agent.get(path, ReleaseBase)
+    return agent.get(base_path(project, version), ReleaseBase)
+
+
+def base_path(project: str, version: str | None) -> str:
+    return f"/v1/delivery/base/{project}" + (f"/{version}" if version else "")
+
+
+def origins_path(project: str) -> str:
+    return f"/v1/releases/{project}"
 
 
 def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
     """Version -> where it came from. None if the node is too old to record origins."""
-    return fetch_if_known(agent, f"/v1/releases/{role}", dict[str, Origin | None])
+    return fetch_if_known(agent, origins_path(role), dict[str, Origin | None])
 
 
 ENABLE: Final = "manor setup --default-sandbox"

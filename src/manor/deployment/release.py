@@ -27,6 +27,13 @@ class DeployFailed(ManorError):
     """A release could not be built, was refused, or was rolled back."""
 
 
+class Overtaken(ManorError):
+    """Another release has come into force since a deployment checked its own."""
+
+    def __init__(self, project: str, version: str) -> None:
+        super().__init__(f"{project}: {version} has been deployed meanwhile")
+
+
 class BuiltService(NamedTuple):
     """A daemon or command whose image is on this computer."""
 
@@ -59,6 +66,7 @@ class BuiltRelease:
     node_build: RemoteImages | None = None  # set if the images were built on a node
     hazards: tuple[str, ...] = ()  # of replacing the running release, which only its source shows
     has_new_needs: bool = False  # its origin has to be stored, even if its content runs already
+    replaces: Sequence[str] | None = None  # the versions that it was checked against; None: any
     orphans: Sequence[str] = ()  # services that it keeps, although the Compose file no longer has them
     _sources: dict[Path, Source] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)

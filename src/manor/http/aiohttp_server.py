@@ -15,6 +15,7 @@ from aiohttp.abc import AbstractStreamWriter
 
 from manor.http import limits
 from manor.http.pipeline import BrokenBody, Pipeline, Reply, ServiceConfig, malformed_reply
+from manor.http.pipelining import STOP_ON_FAILURE
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +52,7 @@ def application(service: ServiceConfig) -> web.Application:
         try:
             pipeline = RequestPipeline(service, request)
             response = _response(await pipeline.run())
-            if pipeline.body_is_broken:
+            if pipeline.body_is_broken or (response.status >= 400 and STOP_ON_FAILURE in request.headers):
                 response.force_close()
             await send(request, response)
             if pipeline.body_is_broken:

@@ -13,16 +13,17 @@ import contextlib
 import http.client
 import socket
 import ssl
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar, overload
 from urllib.parse import urlsplit
 
 import msgspec
 
 from manor.config.errors import ManorError
 from manor.http import agent_clock
+from manor.http.pipelining import SharedSocket
 from manor.http.ssh import session_command
 from manor.http.tunnels import SSH_ENDS_WITHIN_S as SSH_ENDS_WITHIN_S
 from manor.http.tunnels import tunnel
@@ -68,6 +69,14 @@ class Refused(ClientError):
         super().__init__(text)
         self.status = status
         self.document = document
+
+
+class Call(NamedTuple):
+    """A request, with bytes or a JSON body."""
+
+    method: str
+    path: str
+    body: Any = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +225,43 @@ class Client:
 
     def ask(self, method: str, path: str, body: Any = None, *, headers: Mapping[str, str] | None = None) -> Answer:
         """Send a request with bytes or a JSON body, and return the response of any status. Raises NoConnection."""
+        with self._exchanging(path) as connection:
+            self._send(connection, Call(method, path, body), headers or {})
+            return self._receive(connection, path)
+
+    def ask_all(self, calls: Sequence[Call], headers: Mapping[str, str] | None = None) -> list[Answer]:
+        """Send requests in one round trip. The agent handles them in order. Raises NoConnection.
+
+        The responses end early if it closes the connection, as it does after a failure with `STOP_ON_FAILURE`.
+        """
+        answers = []
+        with self._exchanging(calls[0].path) as connection, contextlib.ExitStack() as stack:
+            shared = SharedSocket(connection.sock)
+            stack.callback(shared.release)
+            exchanges = [shared.exchange(connection) for _ in calls]
+            for exchange, call in zip(exchanges, calls, strict=True):
+                self._send(exchange, call, headers or {})
+            for exchange, call in zip(exchanges, calls, strict=True):
+                answers.append(self._receive(exchange, call.path))
+                if answers[-1].headers.get("connection") == "close":
+                    connection.close()
+                    break
+        return answers
+
+    @contextlib.contextmanager
+    def _exchanging(self, path: str) -> Iterator[http.client.HTTPConnection]:
+        with contextlib.nullcontext(self.connection) if self.connection else self._connected() as connection:
+            try:
+                if connection.sock is not None:  # else a shared connection is lost, and the request raises that
+                    connection.sock.settimeout(self.answer_within_s)
+                yield connection
+            except TimeoutError as error:
+                raise NoAnswer(f"{self._describe(path)}: no answer within {self.answer_within_s:g} s") from error
+            except (OSError, http.client.HTTPException) as error:
+                raise NoConnection(f"{self._describe(path)}: {reason(error)}") from error
+
+    def _send(self, connection: http.client.HTTPConnection, call: Call, headers: Mapping[str, str]) -> None:
+        method, path, body = call
         sent = {"Accept": "application/json"}
         if body is not None:
             sent["Content-Type"] = "application/octet-stream" if isinstance(body, bytes) else "application/json"
@@ -224,20 +270,14 @@ class Client:
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         if self.token is None and self.signer is not None:
             sent["Authorization"] = self.signer(method, path, content or b"")
-        with contextlib.nullcontext(self.connection) if self.connection else self._connected() as connection:
-            try:
-                if connection.sock is not None:  # else a shared connection is lost, and the request raises that
-                    connection.sock.settimeout(self.answer_within_s)
-                connection.request(method, path, content, sent | dict(headers or {}))
-                response = connection.getresponse()
-                agent_clock.note_date(response.getheader("Date", ""))
-                received = response.read(ANSWER_BYTES_MAX + 1)
-            except TimeoutError as error:
-                raise NoAnswer(f"{self._describe(path)}: no answer within {self.answer_within_s:g} s") from error
-            except (OSError, http.client.HTTPException) as error:
-                raise NoConnection(f"{self._describe(path)}: {reason(error)}") from error
-            if len(received) > ANSWER_BYTES_MAX:
-                raise ClientError(f"{self._describe(path)}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
+        connection.request(method, path, content, sent | dict(headers))
+
+    def _receive(self, connection: http.client.HTTPConnection, path: str) -> Answer:
+        response = connection.getresponse()
+        agent_clock.note_date(response.getheader("Date", ""))
+        received = response.read(ANSWER_BYTES_MAX + 1)
+        if len(received) > ANSWER_BYTES_MAX:
+            raise ClientError(f"{self._describe(path)}: the response exceeds {ANSWER_BYTES_MAX >> 20} MiB")
         return Answer(response.status, {name.lower(): value for name, value in response.getheaders()}, received)
 
     @property

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import IO, Any, Final
+from weakref import WeakSet
 
 from manor.config.program_errors import last_errors
 from manor.config.programs import require_programs
@@ -22,6 +23,7 @@ _MESSAGE_HELD_S: Final = 3.0  # by then, an ssh that does not wait for the user 
 _CAUSE_LINES: Final = 2  # a banner or a long warning may precede them
 _HARMLESS: Final = b"already exists, disabling multiplexing"  # two commands have logged in at the same moment
 
+_open: WeakSet[_Tunnel] = WeakSet()
 _idle: list[_Tunnel] = []
 _idle_lock = threading.Lock()
 
@@ -45,6 +47,7 @@ class _Tunnel:
         self.socket = _Socket(fileno=ours.detach())
         with theirs:
             self._ssh = subprocess.Popen(command, stdin=theirs.fileno(), stdout=theirs.fileno(), stderr=subprocess.PIPE)
+        _open.add(self)
         self._last_output = b""
         self._relay = threading.Thread(target=self._relay_messages, args=(self._ssh.stderr, prefix), daemon=True)
         self._relay.start()
@@ -128,9 +131,11 @@ def _take_idle(command: tuple[str, ...]) -> _Tunnel | None:
 
 
 @atexit.register
-def _discard_idle() -> None:
-    while _idle:
-        _idle.pop().discard()
+def _discard_all() -> None:
+    """End the idle tunnels, and one that a thread is opening, whose ssh may be asking for a password."""
+    _idle.clear()
+    for left in list(_open):
+        left.discard()
 
 
 @lru_cache(maxsize=256)

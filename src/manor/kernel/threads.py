@@ -1,4 +1,4 @@
-"""Interpreter setup to run before a program starts threads."""
+"""Start a thread, and prepare the interpreter for that."""
 
 from __future__ import annotations
 
@@ -6,11 +6,37 @@ import contextlib
 import fcntl
 import os
 import sys
-from typing import Final
+import threading
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 import msgspec
 
 SHORT_TURN_S: Final = 0.0005
+
+_T = TypeVar("_T")
+
+
+def call_in_background(function: Callable[[], _T]) -> Callable[[], _T]:
+    """Start a call, and return a function that waits for its result or error. Unlike a pool, it delays no exit."""
+    results: list[_T] = []
+    errors: list[Exception] = []
+
+    def call() -> None:
+        try:
+            results.append(function())
+        except Exception as error:
+            errors.append(error)
+
+    def wait() -> _T:
+        thread.join()
+        if errors:
+            raise errors[0]
+        return results[0]
+
+    thread = threading.Thread(target=call, daemon=True)
+    thread.start()
+    return wait
 
 
 def shorten_gil_interval() -> None:

@@ -42,6 +42,8 @@ class ActionResult(Ok, frozen=True, kw_only=True):
     hazards: list[str] | UnsetType = UNSET
     # For `claim_run`: the id of the run that is in the way.
     running: str | UnsetType = UNSET
+    # For `start_update`: the version that its `replaces` lacks.
+    overtaken_by: str | UnsetType = UNSET
 
 
 def read_result(response: object) -> ActionResult | None:
@@ -63,6 +65,8 @@ class VersionChange(Action, frozen=True, kw_only=True):
 
 class StartUpdate(VersionChange, frozen=True, kw_only=True, tag="start_update"):
     version: str | None
+    # The versions that the caller has checked this one against. Any other that runs or is rolled out refuses it.
+    replaces: list[str] | UnsetType = UNSET
 
 
 class ForceVersion(VersionChange, frozen=True, kw_only=True, tag="force_version"):

@@ -255,6 +255,7 @@ class Daemon:
         self.reporter.ingress_status = lambda: self.ingress.status
         self.ingress.on_change.append(self.reporter.woken.set)
         self.delivered.reporter = self.reporter
+        self.delivered.read_releases_with(self._read_runtime)
         self.indirect_reports = IndirectReports(self.node, self.rounds.reports, peers, self.rounds.wake_for_report)
         self.indirect_schedules = IndirectSchedules(self.network, peers)
         self.syncer = ScheduleSyncer(self.storage, self.reporter.schedule_stored)
@@ -383,7 +384,6 @@ class Daemon:
         yield "loop watch", service_manager.LoopWatchdog().run()
         yield "heap", _trim_heap()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)
-        yield "releases", self._read_published()
         yield "release log", self.release_log.sync(self.node, self.peers)
         yield "machine", watch(config_dir / "machine", self._read_machine)
         yield "templates", watch(config_dir / "templates", self._templates_changed)
@@ -493,23 +493,16 @@ class Daemon:
         else:
             self.errors.set("config", None, "settings")
 
-    async def _read_published(self) -> None:
-        """Read `runtime/` again whenever a release is published.
-
-        A release from the API is complete, so it need not wait until the directory has been quiet.
-        """
-        while await self.delivered.published.wait():
-            self.delivered.published.clear()
-            await self._read_runtime()
-
     async def _read_runtime(self) -> None:
         async with self._reading_runtime:  # or an earlier reading could finish last
             directory = self.options.config_dir / "runtime"
-            tree = self.rounds.runtime = await asyncio.to_thread(read_tree, directory, self.rounds.runtime)
+            before = self.rounds.runtime
+            tree = self.rounds.runtime = await asyncio.to_thread(read_tree, directory, before)
         first = f"{tree.troubles[0].path}: {tree.troubles[0].message}" if tree.troubles else None
         more = f" (and {len(tree.troubles) - 1} more)" if len(tree.troubles) > 1 else ""
         self.errors.set("runtime", None if first is None else f"{first}{more}")
-        self.rounds.wake("runtime")
+        if (tree.values, tree.troubles) != (before.values, before.troubles):
+            self.rounds.wake("runtime")
 
     async def _read_machine(self) -> None:
         tree = await asyncio.to_thread(read_tree, self.options.config_dir / "machine")

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from manor.cli.runner import Context, Parser
 from manor.client.connection import Connection
 from manor.delivery.progress import LinesDisplay
-from manor.deployment.change import accept_changes, carry_out
 from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.requests import Change
 from manor.deployment.session import Session
+
+if TYPE_CHECKING:
+    from manor.deployment.plan.requests import Change
 
 
 def add_dry_run(parser: Parser) -> None:
@@ -33,6 +36,8 @@ def open_session(context: Context) -> Session:
 
 def apply_change(context: Context, change: Change) -> None:
     """Plan, confirm, execute and verify a change that keeps the release."""
+    from manor.deployment.change import accept_changes, carry_out  # `manor deploy` connects before it imports them
+
     session = open_session(context)
     options = ChangeOptions.of(context.options)
     plans = accept_changes(session, [change], options)

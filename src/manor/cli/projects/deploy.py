@@ -1,14 +1,17 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
 This module selects the project and the cluster. `deployment/deploy.py` has the steps.
+They are imported while the connection opens, because both take most of a small deployment's time.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
@@ -17,19 +20,20 @@ from manor.cli.project import NoProject, choose_cluster, find_project, wanted_ro
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
-from manor.compose.parser.loader import NoComposeFile
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display, QuietDisplay
-from manor.deployment import deploy as pipeline
-from manor.deployment.assemble.compilation import ComposeSource, compile_source, load_compose, recall_facts, show_source
-from manor.deployment.assemble.compose_project import ComposeProject
-from manor.deployment.findings import Review
 from manor.deployment.manifest import FILE
 from manor.deployment.options import DeployOptions
+from manor.deployment.read_ahead import read_cluster_ahead
 from manor.deployment.session import Session
+from manor.kernel.threads import call_in_background
 from manor.provision.clusters import DEFAULT
 from manor.vagga.builder_choice import add_builder_option
-from manor.volume_operations.project_data import ProjectData
+
+if TYPE_CHECKING:
+    from manor.deployment.assemble.compilation import ComposeSource
+    from manor.deployment.assemble.compose_project import ComposeProject
+    from manor.deployment.deploy import Deployable
 
 
 def _arguments(parser: Parser) -> None:
@@ -74,8 +78,12 @@ def deploy(options: DeployOptions, display: Display) -> int:
     """Load the project of the working directory, and deploy it, show it or roll it back."""
     manifest = find_project(Path.cwd())
     cluster_name = options.cluster or (manifest[1].cluster if manifest else None)
+    connect = partial(_connect, cluster_name, display)
+    await_session = connect if options.show else call_in_background(connect)
     if manifest is None or not manifest[1].roles or options.file:
-        run_compose(ComposeProject(select_compose(options)), cluster_name, display)
+        from manor.deployment.assemble.compose_project import ComposeProject
+
+        run_compose(ComposeProject(select_compose(options)), cluster_name, display, await_session)
         return 0
     from manor.deployment.assemble.native_project import NativeRoles
 
@@ -83,12 +91,15 @@ def deploy(options: DeployOptions, display: Display) -> int:
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
         raise NoProject(f"{directory / FILE} names roles, so no Compose file is read; name one with -f")
     roles = NativeRoles(options, directory, wanted_roles(project, list(options.roles)))
-    _change(_connect(cluster_name, display), roles, options)
+    _change(await_session(), roles, options)
     return 0
 
 
 def select_compose(options: DeployOptions) -> ComposeSource:
     """Load the Compose project that the options name. Raises NoProject."""
+    from manor.compose.parser.loader import NoComposeFile
+    from manor.deployment.assemble.compilation import load_compose
+
     # Docker's `--pull POLICY` is parsed as a flag and a role.
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
         pull = options.roles[0] == "always"
@@ -103,15 +114,23 @@ def select_compose(options: DeployOptions) -> ComposeSource:
     return source
 
 
-def run_compose(project: ComposeProject, cluster_name: str | None, display: Display) -> dict[str, str]:
+def run_compose(
+    project: ComposeProject,
+    cluster_name: str | None,
+    display: Display,
+    await_session: Callable[[], Session] | None = None,
+) -> dict[str, str]:
     """Run the command on a Compose project, and return the new versions by role."""
+    from manor.deployment.assemble.compilation import compile_source, recall_facts, show_source
+    from manor.deployment.findings import Review
+
     source = project.source
     if source.options.show:
         shown = show_source(source, source.options.show, cluster_name or DEFAULT, Review(display.say))
         sys.stdout.buffer.write(f"{shown}\n".encode(errors="surrogateescape"))  # UTF-8 files, whatever the locale
         return {}
     try:
-        session = _connect(cluster_name, display)
+        session = await_session() if await_session else _connect(cluster_name, display)
     except ManorError:
         compile_source(source, recall_facts(source), Review(display.say))  # errors in the file come first
         raise
@@ -120,15 +139,20 @@ def run_compose(project: ComposeProject, cluster_name: str | None, display: Disp
 
 def _connect(cluster_name: str | None, display: Display) -> Session:
     cluster = choose_cluster(cluster_name)
-    return Session(Connection(cluster.any_agent()), display, cluster)
+    connection = Connection(cluster.any_agent())
+    read_cluster_ahead(connection)
+    return Session(connection, display, cluster)
 
 
-def _change(session: Session, project: pipeline.Deployable[Any], options: DeployOptions) -> dict[str, str]:
+def _change(session: Session, project: Deployable[Any], options: DeployOptions) -> dict[str, str]:
     if options.rollback:
         from manor.cli.projects.rollback import roll_back_projects
 
         roll_back_projects(session, project.names, options)
         return {}
+    from manor.deployment import deploy as pipeline
+    from manor.volume_operations.project_data import ProjectData
+
     return pipeline.deploy(session, project, ProjectData(session, options), options)
 
 

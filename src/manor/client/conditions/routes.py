@@ -77,6 +77,7 @@ class RoutesServed:
 
     def __call__(self, snapshot: ClusterSnapshot) -> Outcome[RouteReport]:
         if self._survey is None:
+            snapshot.read_ahead("/v1/schedule", "/v1/nodes?brief=1")
             survey = _survey(self._routes, snapshot.schedule, snapshot.brief_nodes)
             snapshot.require_leader()
             if survey.unconfirmed and snapshot.waited_s < CONFIRMED_WITHIN_S:

@@ -60,6 +60,7 @@ from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import ENABLE, fetch_default_sandbox, fetch_role, fetch_roles
+from manor.deployment.read_ahead import read_projects_ahead
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.session import Session
 from manor.features import Feature
@@ -82,6 +83,7 @@ class ComposeProject(Struct, frozen=True):
 
     def compile(self, session: Session, review: Review, workspace: ExitStack) -> Compilation:
         workspace.enter_context(lock_generated_files(self.source.root, session.display))
+        read_projects_ahead(session.connection, self.names)
         present = fetch_role(session.connection, self.source.name)
         return prepare_build(session.connection, self.source, present, present.destination, review)
 

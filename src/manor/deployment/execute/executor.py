@@ -17,13 +17,20 @@ from manor.deployment.queries import fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
 from manor.http.agent_clock import cluster_time
+from manor.model.responses import RoleInfo
 
 
-def deliver_releases(session: Session, plans: Sequence[Plan], version: str | None) -> list[Plan]:
-    """Upload and publish the new releases, and return the plans with the versions that those got."""
+def deliver_releases(
+    session: Session, plans: Sequence[Plan], version: str | None, allow_empty: Sequence[str] | None = None
+) -> list[Plan]:
+    """Upload and publish the new releases, and return the plans with the versions that those got.
+
+    With `allow_empty`, which is for its action, the update of a single release may start in the same round trip.
+    """
     releases = [plan.release.built for plan in plans if plan.release and plan.release.built]
     if not releases:
         return list(plans)
+    from manor.deployment.execute.one_trip import start_in_one_trip
     from manor.deployment.execute.upload import deliver_all, next_version
 
     assert session.cluster is not None
@@ -35,16 +42,25 @@ def deliver_releases(session: Session, plans: Sequence[Plan], version: str | Non
     releases = [release.with_version(name) for release in releases]
     for release in releases:
         show_step(session.display, release.name, "uploading")
+    first = releases[0]
+    may_start = len(releases) == 1 and _is_idle(roles.get(first.name))
+    if may_start and allow_empty is not None and start_in_one_trip(session, first, allow_empty):
+        return [_with_published(plan, first, is_started=True) for plan in plans]
     agent = session.connection.agent
     published = deliver_all(session.cluster, agent, releases, roles, session.display, renumber=not version)
     by_project = {release.name: release for release in published}
     return [_with_published(plan, by_project.get(plan.project)) for plan in plans]
 
 
-def _with_published(plan: Plan, release: BuiltRelease | None) -> Plan:
+def _is_idle(role: RoleInfo | None) -> bool:
+    """Return whether a role runs a release, and only an action gives it another."""
+    return role is not None and role.version is not None and role.update is None and role.declared_by == "release"
+
+
+def _with_published(plan: Plan, release: BuiltRelease | None, *, is_started: bool = False) -> Plan:
     if plan.release is None or release is None:
         return plan
-    return replace(plan, release=replace(plan.release, built=release, version=release.version))
+    return replace(plan, release=replace(plan.release, built=release, version=release.version, is_started=is_started))
 
 
 def execute_plans(session: Session, plans: Sequence[Plan], options: ChangeOptions) -> None:

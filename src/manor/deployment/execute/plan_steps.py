@@ -6,7 +6,7 @@ from manor.client import changes
 from manor.delivery.progress import show_step
 from manor.deployment.execute.rollback import request_rollback
 from manor.deployment.execute.scaling import send_counts, wait_for_images
-from manor.deployment.execute.updates import begin, describe_continuing, permit_empty, restart_service
+from manor.deployment.execute.updates import announce_update, begin, describe_continuing, permit_empty, restart_service
 from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.review import hazards_of
@@ -23,7 +23,10 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
         permit_empty(connection, plan.project, version, options.allow_empty)
     if plan.release is not None and plan.release.built is not None:
         show_step(session.display, plan.project, f"deploying {plan.release.version}")
-        begin(connection, plan.release.built, session.display, options.allow_empty)
+        if plan.release.is_started:
+            announce_update(plan.project, plan.release.built.version, session.display)
+        else:
+            begin(connection, plan.release.built, session.display, options.allow_empty)
     elif plan.release is not None:
         _roll_back(session, plan, plan.release, options)
     elif plan.done_release is not None and (jobs := plan.services_to(Action.RUN_JOB)):

@@ -12,7 +12,7 @@ from manor.delivery.errors import NameTaken
 from manor.delivery.progress import Display
 from manor.delivery.releases import Publication, encode_release
 from manor.deployment.release import BuiltRelease, DeployFailed
-from manor.http.client import Client, Refused
+from manor.http.client import Call, Client, Refused
 
 NAMES_MAX: Final = 20
 
@@ -23,9 +23,8 @@ def publish_release(agent: Client, release: BuiltRelease, display: Display, *, r
     With `renumber`, a `vDATE.N` that is taken becomes the next one. Raises NameTaken, DeployFailed, ClientError.
     """
     for names_left in reversed(range(NAMES_MAX if renumber else 1)):
-        path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
         try:
-            response = retry(partial(agent.send, "PUT", path, encode_release(release.metadata), Publication))
+            response = retry(partial(agent.send, *release_call(release), Publication))
             break
         except Refused as error:
             if error.status != 409:
@@ -37,3 +36,8 @@ def publish_release(agent: Client, release: BuiltRelease, display: Display, *, r
     if report_publication(f"{release.name}/{release.version}", response, display) and not response.majority:
         raise DeployFailed(f"{release.name}: {release.version} was not delivered everywhere")
     return release
+
+
+def release_call(release: BuiltRelease) -> Call:
+    path = f"/v1/delivery/runtime/{quote(release.name)}/{quote(release.version)}?majority=1"
+    return Call("PUT", path, encode_release(release.metadata))

@@ -17,7 +17,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting, to_stderr
 from manor.delivery.progress import Display
-from manor.deployment.release import BuiltRelease, DeployFailed
+from manor.deployment.release import BuiltRelease, DeployFailed, Overtaken
 from manor.http.client import Client, Refused
 from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
 from manor.model.responses import Phase, RoleInfo, Update
@@ -62,7 +62,7 @@ class _UpdateStart(msgspec.Struct):
         self._idle_refusal = None
         try:
             with changes.attempt(name, change):
-                start_update(self.connection, name, version, self.display, self.allow_empty)
+                start_update(self.connection, name, version, self.display, self.allow_empty, self.release.replaces)
         except DeployFailed as refusal:
             self._idle_refusal = str(refusal) if role.update is None else None
             return Waiting("the running rollback to finish", remedy=str(refusal))
@@ -85,10 +85,24 @@ def _wait_until_listed(connection: Connection, release: BuiltRelease) -> RoleInf
 
 
 def start_update(
-    connection: Connection, role: str, version: str, display: Display, allow_empty: Sequence[str] = ()
+    connection: Connection,
+    role: str,
+    version: str,
+    display: Display,
+    allow_empty: Sequence[str] = (),
+    replaces: Sequence[str] | None = None,
 ) -> None:
-    apply_action(connection, StartUpdate(role=role, version=version, allow_empty=list(allow_empty)))
+    apply_action(connection, update_action(role, version, allow_empty, replaces))
+    announce_update(role, version, display)
+
+
+def announce_update(role: str, version: str, display: Display) -> None:
     display.node(role, f"starting the update to {version}")
+
+
+def update_action(role: str, version: str, allow_empty: Sequence[str], replaces: Sequence[str] | None) -> StartUpdate:
+    checked = msgspec.UNSET if replaces is None else list(replaces)
+    return StartUpdate(role=role, version=version, allow_empty=list(allow_empty), replaces=checked)
 
 
 def permit_empty(connection: Connection, role: str, version: str, services: Sequence[str]) -> None:
@@ -142,6 +156,8 @@ def change_version(connection: Connection, action: VersionChange, accepted: Sequ
 
 
 def _require_ok(role: str, result: ActionResult | None) -> None:
+    if result is not None and result.overtaken_by:
+        raise Overtaken(role, result.overtaken_by)
     if result is not None and not result.ok:
         raise DeployFailed(f"{role}: {result.error or 'refused'}")
 

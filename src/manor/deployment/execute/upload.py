@@ -5,7 +5,6 @@ from __future__ import annotations
 import graphlib
 import re
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
@@ -14,11 +13,8 @@ from typing import Any, Final
 from manor.client import changes
 from manor.client.push import Options, push
 from manor.client.wait import retry
-from manor.delivery.batches import BATCH_BYTES_MAX
-from manor.delivery.manifest import read_cached_hashes
 from manor.delivery.progress import Display
 from manor.delivery.rsync import RsyncTransport
-from manor.delivery.source import shared_layers
 from manor.deployment.execute.publish_release import publish_release
 from manor.deployment.execute.updates import seen_release
 from manor.deployment.missing_images import images_to_send
@@ -29,12 +25,18 @@ from manor.model.responses import RoleInfo
 from manor.provision.clusters import Cluster
 
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image
-PARALLEL: Final = 4
 
 
 def open_upload_channel(cluster: Cluster, bytes_per_second: int | None = None) -> tuple[Client, RsyncTransport]:
     """Return an API client and the rsync settings for the first node that responds."""
-    agent = replace(cluster.any_agent().pinned(), answer_within_s=COMMIT_WITHIN_S)
+    return upload_channel_of(cluster, cluster.any_agent(), bytes_per_second)
+
+
+def upload_channel_of(
+    cluster: Cluster, responding: Client, bytes_per_second: int | None = None
+) -> tuple[Client, RsyncTransport]:
+    """Return the same for the node that a client has last used."""
+    agent = replace(responding.pinned(), through=responding.login, answer_within_s=COMMIT_WITHIN_S)
     logins = tuple((host.name, host.login) for host in cluster.file.hosts)
     return agent, RsyncTransport(
         host=agent.through, rsh=cluster.file.ssh, bytes_per_second=bytes_per_second, logins=logins
@@ -100,33 +102,27 @@ def deliver(cluster: Cluster, release: BuiltRelease, display: Display, *, publis
     agent, transport = retry(lambda: open_upload_channel(cluster))
 
     def send(name: str, path: Path, metadata: Mapping[str, Any] | None = None) -> None:
-        options = Options(
-            image=path, sandbox=release.sandbox, name=name, way=transport, has_responded=True,
-            role=release.name, version=release.version, metadata=metadata, times=release.times_of(name),
-            title=describe_image(release, name),
-        )  # fmt: skip
-        if push(options, agent, upload_display(display, release, name)):
-            raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
+        options = replace(push_options(release, name, path, transport), metadata=metadata)
+        require_delivered(release, name, push(options, agent, upload_display(display, release, name)))
 
     has_several = release.other_images or release.layers()
     for missing in images_to_send(agent, release) if has_several else [{release.image_name: release.image}]:
         if publish:
             missing.pop(release.image_name, None)
-        small = {
-            name: path
-            for name, path in missing.items()
-            if len(missing) > 1 and _is_small_top_layer(release.source_of(path).root)
-        }
         for name, path in missing.items():
-            if name not in small:
-                send(name, path)
-        with ThreadPoolExecutor(PARALLEL) as pool:  # these cost only round trips
-            list(pool.map(send, small, small.values()))
+            send(name, path)
     if publish:
         send(release.image_name, release.image, release.metadata)
 
 
-def _is_small_top_layer(root: Path) -> bool:
-    if not shared_layers(root):
-        return False
-    return sum(size for size, _, _ in read_cached_hashes(root.parent / "files").values()) <= BATCH_BYTES_MAX
+def push_options(release: BuiltRelease, name: str, path: Path, transport: RsyncTransport) -> Options:
+    """Return how to push one of a release's images or layers."""
+    return Options(
+        image=path, sandbox=release.sandbox, name=name, way=transport, has_responded=True,
+        role=release.name, version=release.version, times=release.times_of(name), title=describe_image(release, name),
+    )  # fmt: skip
+
+
+def require_delivered(release: BuiltRelease, name: str, status: int) -> None:
+    if status:
+        raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")

@@ -122,6 +122,7 @@ class ReleaseStep(Struct, frozen=True, kw_only=True):
     judged: str | None = None  # without one: the running version, if its verdict counts
     role: RoleInfo = RoleInfo()  # before the step
     had_routes: bool = False
+    is_started: bool = False  # its update, together with its delivery
 
     def add_conditions(self, goal: Goal) -> Goal:
         """Return the goal with what must hold after this step."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import os
 import re
@@ -46,6 +45,7 @@ RELEASE: Final = f"{PATH}/runtime/{{role}}/{{version}}"
 UPLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{name}}/{{id}}"  # with `+` for each `/` of the name
 DOWNLOAD: Final = f"{PATH}/objects/{{sandbox}}/{{id}}"
 STATUS_WITHIN_S: Final = 0.25  # the client also shows progress
+_REQUIRED_WITHIN_S: Final = 2.0
 LISTING_CACHED_S: Final = 1.0
 BEGIN_BYTES_MAX: Final = MANIFEST_BYTES_MAX * 5 // 4  # as a JSON string
 BROADCAST_WITHIN_S: Final = 15.0  # well below the timeout of the client that waits for the result
@@ -164,7 +164,8 @@ class DeliveryApi:
     async def _status(self, request: Request) -> dict[str, Any]:
         """Return an image's status on each node.
 
-        With `?ready=N`, the response waits a moment for N nodes to have the image.
+        With `?ready=N`, the response waits a moment for N nodes to have the image. With `&required=ID` as well, it
+        fails unless they do by then. An empty id stands for any.
         """
         sandbox, name, ready = (
             request.parameters["sandbox"],
@@ -173,9 +174,13 @@ class DeliveryApi:
         )
         if not re.fullmatch("[0-9]{1,5}", ready):
             raise HttpProblem(400, "`ready` must be a number of nodes")
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(STATUS_WITHIN_S):
-                await wait_for_image(self._reports, sandbox, name, int(ready))
+        required = request.query.get("required")
+        try:
+            async with asyncio.timeout(STATUS_WITHIN_S if required is None else _REQUIRED_WITHIN_S):
+                await wait_for_image(self._reports, sandbox, name, int(ready), required or None)
+        except TimeoutError:
+            if required is not None:
+                raise HttpProblem(412, f"fewer than {ready} nodes have the image") from None
         return image_status(self._node, self._reports, sandbox, name)
 
     async def _put_release(self, request: Request) -> Any:
@@ -208,7 +213,7 @@ class DeliveryApi:
                     raise
                 errors[self._node.identity.hostname] = DiskFailed(str(problem))
         self._listing_expires = float("-inf")
-        self._store.published.set()
+        await self._store.read_releases()  # an action may follow at once
         return {
             **({"majority": True} if needs_majority else {}),
             "nodes": {host: str(errors.get(host, "ready")) for host in sorted({self._node.identity.hostname, *others})},
@@ -261,19 +266,17 @@ class DeliveryApi:
         return errors
 
 
-async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int) -> None:
-    """Return once so many nodes have reported the image."""
+async def wait_for_image(reports: Reports, sandbox: str, name: str, nodes: int, id: str | None = None) -> None:
+    """Return once so many nodes have reported the image, with this id if there is one."""
+
+    def has_image(report: NodeReport) -> bool:
+        images = report.sandboxes[sandbox].images if sandbox in report.sandboxes else {}
+        return name in images and id in (None, images[name])
+
     revised = asyncio.Event()
     reports.listeners.add(revised.set)
     try:
-        while (
-            sum(
-                name in report.sandboxes[sandbox].images
-                for report in reports.latest.values()
-                if sandbox in report.sandboxes
-            )
-            < nodes
-        ):
+        while sum(map(has_image, reports.latest.values())) < nodes:
             await revised.wait()
             revised.clear()
     finally:

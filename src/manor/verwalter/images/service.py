@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -43,7 +43,7 @@ class ImageService:
     def __init__(self, node: Node, reports: Reports, peers: Peers, deployer: Deployer, options: Options) -> None:
         store, client = ImageStore(options, lambda: self.reporter), PeerClient(node, peers)
         fetcher = Fetcher(node, client, store, options)
-        self.receiver, self.releases, self.published = store.receiver, store.releases, store.published
+        self.receiver, self.releases = store.receiver, store.releases
         self._store, self._errors = store, node.errors
         self._lithos_master = Path(options.settings.lithos.master)
         self._api = DeliveryApi(node, reports, client, store, fetcher)
@@ -52,6 +52,10 @@ class ImageService:
         self._rsync = RsyncDaemon(node, store, options)
         files = RequestFiles(options.settings.ingress.plan_path(options.storage_dir))
         self.assets = AssetKeeper(files.assets, node, client, store)
+
+    def read_releases_with(self, read: Callable[[], Awaitable[None]]) -> None:
+        """Name what is awaited after a release is stored. It is complete, so the directory need not be quiet first."""
+        self._store.read_releases = read
 
     def routes(self, way: Forwarding) -> tuple[Route, ...]:
         unserved = Route("GET", f"{PATH}/assets/{{role}}", self._find_unserved, "d", blocking=True, scope=role_in_path)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from manor.delivery.layers import missing_layers
@@ -41,7 +42,7 @@ class ImageStore:
         self.releases = Releases(options.config_dir / "runtime")
         self.scheduled: Mapping[str, list[str]] = {}  # sandbox -> image names
         self.changed = asyncio.Event()  # the schedule, or the images: one that has arrived may lack layers
-        self.published = asyncio.Event()  # a release was stored
+        self.read_releases: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # into the scheduler's input
 
     @property
     def sandboxes(self) -> Mapping[str, Place]:

@@ -31,6 +31,7 @@ _EXPECTED: Final = {
     "on": "true or false",
     "page": f"a text of at most {PAGE_BYTES_MAX} bytes",
     "project": "a string, or null to revoke the domain",
+    "replaces": "a list of versions",
 }
 
 

@@ -44,6 +44,14 @@ class JobIsRunning(ActionRefused):
         self.run_id = run_id
 
 
+class Overtaken(ActionRefused):
+    """Adds `overtaken_by` to the response. The client may check its release against that one, and repeat the action."""
+
+    def __init__(self, version: str) -> None:
+        super().__init__(f"{version} has been deployed meanwhile")
+        self.version = version
+
+
 def apply(role: RoleRound, action: actions.Action) -> str:
     """Change the role's state, and return the text for the response and the change log. Raises ActionRefused."""
     warnings = _check_hazards(role, action) if isinstance(action, actions.VersionChange) else []
@@ -66,6 +74,9 @@ def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
 
 def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
     version, state = _usable(role, action.version), role.state
+    destination = role.incoming_version or state.version
+    if action.replaces is not UNSET and destination not in (*action.replaces, version):
+        raise Overtaken(destination)
     _end_lingering_update(role)
     _supersede_failed_update(role, version)
     if state.update is not None and slots.has_served(role):

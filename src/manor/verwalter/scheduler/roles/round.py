@@ -315,6 +315,8 @@ class _Round:
             return ActionResult(ok=False, error=str(refused), hazards=refused.hazards)
         except operator_actions.JobIsRunning as refused:
             return ActionResult(ok=False, error=str(refused), running=refused.run_id)
+        except operator_actions.Overtaken as refused:
+            return ActionResult(ok=False, error=str(refused), overtaken_by=refused.version)
         except ActionRefused as refused:
             return ActionResult(ok=False, error=str(refused))
 
