@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from manor.ports import VERWALTER_PORT
 from tests.compose.deployment import Deployer
 from tests.demo.snapshot import installed_machines
 from tests.docs.previews import ACCOUNT
@@ -71,3 +72,14 @@ def test_a_deleted_volume_gets_a_last_increment(tmp_path):
         assert "while-off" in manor("exec", "web", "busybox", "ls", "/media").split()
         manor("backup", "restore", "shop", "--at", disabled_at, "--yes")
         assert "before-off" in manor("exec", "web", "busybox", "ls", "/media").split()
+
+        # A client that knows nothing of last backups.
+        manor("exec", "web", "sh", "-c", "echo > /media/before-the-action")
+        manor("down", "--yes")
+        agent = cluster.agent("node1", VERWALTER_PORT, token.strip())
+        assert agent.send_action({"role": "_cluster", "action": "forget_volume", "volume": "shop/media"})["ok"]
+        agent.send("POST", "/v1/delete_volume", {"volume": "shop/media"}, object)
+        wait_until(lambda: json.loads(manor("volumes", "--json")) == [], "the deletion", tolerate=NODE_ERRORS)
+        manor("backup", "restore", "shop")
+        manor("deploy")
+        assert "before-the-action" in manor("exec", "web", "busybox", "ls", "/media").split()

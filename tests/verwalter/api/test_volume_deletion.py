@@ -1,18 +1,21 @@
 """A token deletes only its own projects' forgotten volumes, and only with that right."""
 
 import asyncio
+import json
 from types import SimpleNamespace
 
 import pytest
 
 from manor.config.errors import ManorError
 from manor.http.errors import HttpProblem
+from manor.http.formats import Format
+from manor.http.message import Request, Response
 from manor.kernel.files import write_whole
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 from manor.model.responses import LastBackup
 from manor.trust.keys import generate_key
 from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
-from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion
+from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion, after_last_backup
 from tests.verwalter.cluster import Cluster, with_sandbox
 from tests.waiting import wait_until
 
@@ -50,8 +53,16 @@ def test_a_volume_is_deleted_through_another_node(tmp_path):
     def delete(token, query="", **body):
         return post(token, f"delete_volume?node=beta{query}", **body)[0]
 
+    def is_led_by_alpha():
+        leader = (cluster.ask("alpha", "status", Authorization=admin)[1] or {}).get("leader")
+        if leader and leader["hostname"] == "beta":
+            post("admin", "resign")
+        return leader and leader["hostname"] == "alpha"
+
+    admin = f"Bearer {tokens['admin'][0]}"
     try:
         cluster.start()
+        wait_until(is_led_by_alpha)
         wait_until(lambda: (act("admin", "pin_volume")[1] or {}).get("ok"), "a pin that both nodes have stored")
         wait_until(lambda: delete("own", "&check=1") == 200)
         assert delete("own") == 409
@@ -63,6 +74,8 @@ def test_a_volume_is_deleted_through_another_node(tmp_path):
         largest_page = "\x01" * PAGE_BYTES_MAX
         assert post("admin", "action", role="site", action="maintenance", on=False, page=largest_page)[0] == 200
         assert act("own", "forget_volume")[1]["ok"]
+        audit = cluster.ask("beta", "audit", Authorization=admin)[1]
+        assert {entry["status"] for entry in audit if entry.get("path") == "/v1/last_backup?node=beta"} == {200}
         assert {delete(token) for token in tokens.keys() - {"own"}} == {403}
         assert {delete("own", volume=key) for key in ("site", "site/..", "site/.labels", "site/a/../kept", 1)} == {400}
         assert (volumes / "data/rows").exists()
@@ -110,3 +123,90 @@ def test_a_last_backup_outlasts_its_request_and_never_counts_for_a_later_attempt
         assert await take("b") == LastBackup(error="the repository is full")
 
     asyncio.run(scenario())
+
+
+class Leader:
+    """A leader that also has the unused volume `site/data`. `events` lists its backups and actions."""
+
+    def __init__(self):
+        self.events = []
+        self.error = None
+        self.transport = SimpleNamespace()
+        self.backups = LastBackups(self, self.back_up)
+        self.adopt()
+
+    def adopt(self, generation=1, volumes=()):
+        slot = {"version": "v1", "daemons": {"db": {"image": "db.1", "config": "/c", "volumes": list(volumes)}}}
+        pins = {"site/data": {"host": "n1", "ts": generation}}
+        state = {"_cluster": {"volumes": pins}, "site": {"slots": {"a": slot}}}
+        self.transport.stable = SimpleNamespace(data={"roles": {"site": {"sandbox": "site"}}, "state": state})
+        self.backups.drop_outdated()
+
+    async def back_up(self, sandbox, name):
+        self.events.append(f"back up {sandbox}/{name}")
+        if self.error:
+            raise ManorError(self.error)
+
+    @staticmethod
+    def request(**body):
+        body = json.dumps({"volume": "site/data", **body}).encode()
+        return Request("POST", "/v1/action", Format.JSON, {}, {}, {}, body, "127.0.0.1", None)
+
+    async def act(self, action="forget_volume", take=None):
+        handle = after_last_backup(self, take or self.backups.take, lambda _: self.events.append(action))
+        await handle(self.request(role="_cluster", action=action))
+
+
+@pytest.mark.parametrize("error", [None, "the repository is full"])
+@pytest.mark.parametrize(
+    ("is_requested", "change", "backups"),
+    [(False, {}, 1), (True, {}, 1), (True, {"volumes": ["data"]}, 2), (True, {"generation": 2}, 2)],
+    ids=["by the action alone", "by the client", "used since", "replaced since"],
+)
+def test_a_volume_is_forgotten_after_one_backup_of_its_last_content(error, is_requested, change, backups):
+    leader = Leader()
+    leader.error = error
+
+    async def scenario():
+        if is_requested:
+            assert await leader.backups.take(leader.request(attempt="a")) == LastBackup(error=error)
+        leader.adopt(**change)
+        leader.adopt(change.get("generation", 1))
+        await leader.act()
+
+    asyncio.run(scenario())
+    assert leader.events == ["back up site/data"] * backups + ["forget_volume"]
+
+
+def test_other_actions_and_a_volume_in_use_go_straight_to_the_scheduler():
+    leader = Leader()
+    asyncio.run(leader.act("lock_volume"))
+    leader.adopt(volumes=["data"])
+    asyncio.run(leader.act())
+    assert leader.events == ["lock_volume", "forget_volume"]
+
+
+@pytest.mark.parametrize(
+    "responses",
+    [[(409, {}), (200, {"running": True}), (200, {})], [(400, {})], [(404, {})], [(503, {})]],
+    ids=["behind", "1.0.0", "older", "dead"],
+)
+def test_the_leader_waits_for_another_node_only_if_that_can_take_the_backup(responses):
+    leader = Leader()
+    left = list(responses)
+
+    def take(request):
+        assert (request.path, request.query, leader.events) == ("/v1/last_backup", {"node": "n1"}, [])
+        status, document = left.pop(0)
+        return Response(status=status, body=json.dumps(document).encode())
+
+    asyncio.run(leader.act(take=take))
+    assert (left, leader.events) == ([], ["forget_volume"])
+
+
+def test_a_volume_is_not_forgotten_while_its_backup_runs(monkeypatch):
+    monkeypatch.setattr("manor.verwalter.api.volume_deletion._HOLD_ACTION_S", 0)
+    leader = Leader()
+    with pytest.raises(HttpProblem, match="is still running; send the action again") as problem:
+        asyncio.run(leader.act(take=lambda _: LastBackup(running=True)))
+    assert (problem.value.status, leader.events) == (503, [])

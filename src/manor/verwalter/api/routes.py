@@ -33,7 +33,7 @@ from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.redacted_responses import redacting
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from manor.verwalter.api.scopes import role_in_body, roles_in_body
-from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion
+from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion, after_last_backup
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
 from manor.verwalter.election.network import Peers
@@ -95,6 +95,8 @@ def routes(
     listeners = ListenerHandlers(lambda: Path(node.settings.lithos.master), queries.schedule_or_empty)
     deletion = VolumeDeletion(node, deployer.delete_volume)
     last_backups = LastBackups(node, deployer.back_up_last_writes)
+    parts.changes.observers.append(last_backups.drop_outdated)
+    action = after_last_backup(node, anywhere(last_backups.take), actions.action)
 
     def origins(request: Request) -> dict[str, Origin | None]:
         return {} if parts.releases is None else parts.releases.origins(request.parameters["role"])
@@ -130,7 +132,7 @@ def routes(
         Route("GET", "/v1/plan", redacted(leader(queries.plan))),
         Route("GET", "/v1/explain/{role}", leader(queries.explain)),
         Route("GET", "/v1/shadow/{name}", redacted(leader(queries.shadow))),
-        Route("POST", "/v1/action", leader(actions.action), "o", ACTION_BYTES_MAX, scope=deletion.action_scope),
+        Route("POST", "/v1/action", leader(action), "o", ACTION_BYTES_MAX, scope=deletion.action_scope),
         Route("GET", "/v1/actions", redacted(leader(lambda _request: rounds.actions.documents()))),
         Route("POST", "/v1/render", anywhere(actions.render), "o", scope=roles_in_body),
         Route("POST", "/v1/forget_role", anywhere(actions.forget_role), "o", scope=role_in_body),

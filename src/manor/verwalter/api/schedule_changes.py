@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from typing import Final
 
 from manor.http.errors import HttpProblem
@@ -18,11 +19,14 @@ class ScheduleChanges:
     def __init__(self) -> None:
         self._hash = ""
         self._replaced = asyncio.Event()
+        self.observers: list[Callable[[], None]] = []
 
     def adopted(self, hash: str) -> None:
         if hash != self._hash:
             self._replaced.set()
             self._hash, self._replaced = hash, asyncio.Event()
+            for observe in self.observers:
+                observe()
 
     async def wait(self, request: Request) -> CurrentSchedule:
         """Respond once this node's schedule is not the one with `hash`, or after `timeout`."""

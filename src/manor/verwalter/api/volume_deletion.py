@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+import time
 from collections.abc import Awaitable, Callable
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from msgspec.json import decode, encode
 
 from manor.config.errors import ManorError
 from manor.delivery.names import COMPONENT
 from manor.http.access import check_permission, check_scope
 from manor.http.errors import HttpProblem
-from manor.http.message import Request
+from manor.http.formats import Format
+from manor.http.message import Request, Response
+from manor.http.routes import Handler
 from manor.lithos.process_config import is_plain_name
 from manor.model.cluster_actions import ForgetVolume
 from manor.model.responses import LastBackup, Ok
@@ -18,23 +25,33 @@ from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import users_of
 from manor.trust.tokens import CLUSTER
+from manor.verwalter.api.forwarding import call
 from manor.verwalter.api.scopes import role_in_body
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 
+_log = logging.getLogger(__name__)
+
 _RESPOND_WITHIN_S: Final = 2.0
+_HOLD_ACTION_S: Final = 60.0
+
+
+class _Run(NamedTuple):
+    attempt: str | None
+    generation: int
+    task: asyncio.Task[LastBackup]
 
 
 class LastBackups:
     """Runs one backup of a volume at a time. It can outlast a request, which the client then repeats.
 
-    A result only goes to requests with the `attempt` that started it: the volume may have been written to since.
+    A new `attempt` starts a new backup. A request without one gets the latest, unless the volume has been used since.
     """
 
     def __init__(self, node: Node, back_up: Callable[[str, str], Awaitable[None]]) -> None:
         self._node = node
         self._back_up = back_up
-        self._latest: dict[str, tuple[str, asyncio.Task[LastBackup]]] = {}  # by volume, with the attempt
+        self._latest: dict[str, _Run] = {}  # by volume
 
     def scope(self, request: Request) -> None:
         """Check the token before a request is forwarded. `take` checks it again, with the schedule that it needs."""
@@ -45,21 +62,26 @@ class LastBackups:
         sandbox, name = _volume(request)
         key = f"{sandbox}/{name}"
         attempt = found_at(request.json(), "attempt")
-        if not isinstance(attempt, str):
+        if not isinstance(attempt, str | None):
             raise HttpProblem(400, "expected a random string as `attempt`")
         schedule = _schedule(self._node)
         self.scope(request)
         _require_unused(schedule, key)
         if key not in schedule.pins:
             raise HttpProblem(409, f"there is no volume {key}")
-        self._latest = {volume: latest for volume, latest in self._latest.items() if volume in schedule.pins}
-        started_by, task = self._latest.get(key, ("", None))
-        if task is None or (task.done() and started_by != attempt):
-            started_by = attempt
+        run = self._latest.get(key)
+        if run is None or (run.task.done() and attempt not in (None, run.attempt)):
             task = asyncio.create_task(self._run(sandbox, name))
-            self._latest[key] = attempt, task
-        await asyncio.wait([task], timeout=_RESPOND_WITHIN_S)
-        return task.result() if task.done() and started_by == attempt else LastBackup(running=True)
+            run = self._latest[key] = _Run(attempt, schedule.pins[key].generation, task)
+        await asyncio.wait([run.task], timeout=_RESPOND_WITHIN_S)
+        return run.task.result() if run.task.done() and attempt in (None, run.attempt) else LastBackup(running=True)
+
+    def drop_outdated(self) -> None:
+        """Forget the backups of volumes that the new schedule uses, replaces or lacks."""
+        for key, run in list(self._latest.items()):
+            schedule = _schedule(self._node)
+            if key not in schedule.pins or schedule.pins[key].generation != run.generation or users_of(schedule, key):
+                del self._latest[key]
 
     async def _run(self, sandbox: str, name: str) -> LastBackup:
         try:
@@ -67,6 +89,54 @@ class LastBackups:
         except (ManorError, OSError) as error:
             return LastBackup(error=str(error))
         return LastBackup()
+
+
+def after_last_backup(node: Node, take: Handler, action: Handler) -> Handler:
+    """Wrap the leader's handler of actions, so that no volume is forgotten before its node has tried a last backup.
+
+    `take` handles `/v1/last_backup` on any node. A failure does not stop the deletion: a client that would rather keep
+    the volume requests the backup itself, and its result is then used here too.
+    """
+
+    async def handle(request: Request) -> object:
+        if ForgetVolume.matches(request.json()) and isinstance(key := found_at(request.json(), "volume"), str):
+            schedule = _schedule(node)
+            if key in schedule.pins and not users_of(schedule, key):
+                backup = await _await_backup(take, request, key, schedule.pins[key].host)
+                if backup.running:
+                    raise HttpProblem(503, f"the last backup of {key} is still running; send the action again")
+                if backup.error is not None:
+                    _log.warning("volume.last_backup_failed volume=%s error=%r", key, backup.error)
+        return await call(action, request)
+
+    return handle
+
+
+async def _await_backup(take: Handler, action: Request, key: str, host: str) -> LastBackup:
+    """Request a volume's backup on behalf of the action's sender, and return its state after at most a minute."""
+    request = replace(
+        action,
+        path="/v1/last_backup",
+        query={"node": host},
+        format=Format.JSON,
+        headers={"Content-Type": "application/json"},
+        body=encode({"volume": key}),
+    )
+    deadline = time.monotonic() + _HOLD_ACTION_S
+    while True:
+        try:
+            backup: LastBackup | Response = await call(take, request)
+            if isinstance(backup, Response):  # of another node
+                if backup.status != 200:
+                    raise HttpProblem(backup.status, (backup.body or b"").decode(errors="replace").strip())
+                backup = decode(backup.body or b"", type=LastBackup)
+            is_pending = backup.running
+        except HttpProblem as problem:
+            backup = LastBackup(error=str(problem))
+            is_pending = problem.status == 409  # that node has an earlier schedule
+        if not is_pending or time.monotonic() > deadline:
+            return backup
+        await asyncio.sleep(0.2)
 
 
 class VolumeDeletion:
