@@ -63,10 +63,10 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
 def _warn_if_optional(job: Service, services: Mapping[str, Service]) -> None:
     """Warn of a job whose failure Docker would tolerate. It may be a migration, so here it stops the deployment."""
     dependents = [other for other in services.values() if job.name in other.spec.depends_on]
-    if job.runs_before_deploy and not any(other.spec.depends_on[job.name].required for other in dependents):
+    is_optional = dependents and not any(other.spec.depends_on[job.name].required for other in dependents)
+    if job.runs_before_deploy and is_optional:
         text = f"a deployment fails if `{job.name}` does, despite `required: false`; to go on, let it exit with 0"
-        for dependent in dependents[:1]:
-            dependent.warn(("depends_on", job.name, "required"), text)
+        dependents[0].warn(("depends_on", job.name, "required"), text)
 
 
 def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[str]:
