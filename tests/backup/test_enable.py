@@ -16,6 +16,7 @@ from manor.cli.data import backup_enable
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure
+from manor.provision.remote import NodeTooOld, RemoteFailed
 
 
 @pytest.fixture
@@ -157,3 +158,17 @@ def test_a_repository_that_forbids_deletion_gets_a_warning_with_the_remedy(enabl
     enable("/srv/backups")
     [warning] = warnings
     assert "forbids deletion" in warning and "s3:DeleteObject" in warning
+
+
+def test_disabling_warns_of_a_failed_upload_but_not_of_a_node_without_continuous_backups(enable, monkeypatch, capsys):
+    def remote(login):
+        error = NodeTooOld("older") if login == "old" else RemoteFailed("no route")
+        return SimpleNamespace(login=login, run=mock.Mock(side_effect=error))
+
+    enable("/mnt/backups")
+    survey = SimpleNamespace(logins={"old": "old", "away": "away"}, configured=["old", "away"])
+    monkeypatch.setattr(backup_enable, "survey_cluster", lambda *_: survey)
+    cluster = SimpleNamespace(file=None, remote=remote)
+    backup_enable.disable(SimpleNamespace(options=SimpleNamespace(yes=True), cluster=cluster))
+    assert capsys.readouterr().err == "warning: away may have later writes than the repository: no route\n"
+    assert enable.record.backups.config is None

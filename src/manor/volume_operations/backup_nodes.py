@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import shlex
 import subprocess
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from manor.backup.protocol import BackupRequest, Response
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.findings import warn
 from manor.http.agent_clock import cluster_time
 from manor.kernel.clock import STEP_MIN_MS
 from manor.model.responses import NodeInfo, Status
@@ -76,6 +77,29 @@ def call(remote: Remote, request: BackupRequest) -> Response:
     if response.failure is not None:
         raise BackupFailed(response.failure.cause, f"{remote.login}: {response.failure.text}")
     return response
+
+
+def upload_latest_writes(
+    nodes: Sequence[str],
+    remote_of: Callable[[str], Remote],
+    project: str = "",
+    say: Callable[[str], None] | None = None,
+) -> list[str]:
+    """Have nodes complete the continuous backups of a project, or of all. A failure only warns.
+
+    Returns the volumes that are as in their last increment.
+    """
+
+    def upload_from(node: str) -> list[str]:
+        try:
+            return call(remote_of(node), protocol.CatchUp(project)).current
+        except NodeTooOld:
+            return []
+        except ManorError as error:
+            warn(f"{node} may have later writes than the repository: {error}", say=say)
+            return []
+
+    return [key for current in in_parallel(upload_from, nodes) for key in current]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -146,17 +170,7 @@ class BackupNodes:
 
     def catch_up(self, project: str, nodes: Collection[str]) -> list[str]:
         """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
-
-        def catch_up_on(node: str) -> list[str]:
-            try:
-                return self.call(node, protocol.CatchUp(project=project)).current
-            except NodeTooOld:
-                return []
-            except ManorError as error:
-                self.transfer.warn(f"{node} may have later writes than the repository: {error}")
-                return []
-
-        return [key for current in in_parallel(catch_up_on, sorted(nodes)) for key in current]
+        return upload_latest_writes(sorted(nodes), self.transfer.remote, project, self.transfer.say)
 
     def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space | None:
         """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""

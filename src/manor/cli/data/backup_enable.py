@@ -9,7 +9,6 @@ import os
 import re
 import secrets
 import shlex
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +16,7 @@ from msgspec.structs import replace
 
 from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import OFF_SITE, BackupFailed
-from manor.backup.protocol import CatchUp, CheckRepository, InitRepository
+from manor.backup.protocol import CheckRepository, InitRepository
 from manor.cli.runner import Context, Parser
 from manor.client import changes
 from manor.client.tables import span_ms
@@ -31,7 +30,7 @@ from manor.provision.packages import install_restic
 from manor.provision.remote import Remote
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, publish, survey_cluster
-from manor.volume_operations.backup_nodes import call
+from manor.volume_operations.backup_nodes import call, upload_latest_writes
 
 _SUBJECT: Final = "backups"
 _WINDOW_MIN_S: Final = 3600.0
@@ -209,17 +208,9 @@ def disable(context: Context) -> None:
     if not context.options.yes:
         raise ManorError("the nodes will forget the recovery key; check that you have it, and confirm with --yes")
     survey = survey_cluster(SshNodes(context.cluster), context.cluster.file)
-    in_parallel(partial(_upload_latest_writes, context), [survey.logins[name] for name in survey.configured])
+    upload_latest_writes([survey.logins[name] for name in survey.configured], context.cluster.remote)
     _store(context, survey, None)
     print("backups are disabled; the repository keeps the existing ones")
-
-
-def _upload_latest_writes(context: Context, login: str) -> None:
-    """Have a node complete its continuous backups. A failure only warns, since it may be why they are disabled."""
-    try:
-        call(context.cluster.remote(login), CatchUp())
-    except ManorError as error:
-        context.warn(f"the repository may lack the latest writes: {error}")
 
 
 def _store(context: Context, survey: Survey, config: BackupConfig | None) -> None:
