@@ -135,18 +135,19 @@ def run_removals(
 
     Raises ManorError. If a backup fails, nothing is deleted, unless `is_forced`.
     """
+    inventory = fetch_inventory(access)
     for plan in plans:
-        _require_current(access, plan)
+        _require_current(access, plan, inventory)
     removals = [check_removal(access, plan) for plan in plans]
     live = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.live_hosts]
     back_up_last_writes(access, [volume for volume in live if not volume.lost], is_forced=is_forced)
     for plan, removal in zip(plans, removals, strict=True):
-        _require_current(access, plan)  # a backup can take hours
+        _require_current(access, plan, fetch_inventory(access))  # a backup can take hours
         _delete_copies(access, plan, removal, report)
 
 
-def _require_current(access: VolumeAccess, plan: RemovalPlan) -> None:
-    current = replace(plan, volume=find_volume(fetch_inventory(access), plan.volume.name))
+def _require_current(access: VolumeAccess, plan: RemovalPlan, inventory: Inventory) -> None:
+    current = replace(plan, volume=find_volume(inventory, plan.volume.name))
     if plan.is_stale and not current.is_stale:
         raise ManorError(f"nothing was changed, because the copy on {plan.node} is no longer stale")
     require_unused(access, current)

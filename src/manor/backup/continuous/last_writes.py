@@ -31,19 +31,18 @@ def store_last_writes(node: Node, key: str) -> None:
     target = node.target(key)
     if is_excluded(target) or pin.state is State.AWAITING_DUMP or not target.path.exists():
         return
-    if _is_streamed(node, key, pin):  # another upload would date the database after its project's files
+    listing = list_continuous(node.restic()).of_volume(key)
+    if _is_streamed(listing, target.path, pin):  # another upload would date the database after its project's files
         return
     maintenance.upload_wal(node, target.sandbox)
-    if _is_streamed(node, key, pin):
+    if listing.pieces and _is_streamed(list_continuous(node.restic()).of_volume(key), target.path, pin):
         return
     increment = increments.back_up_changes(node, key, is_streamable=False, is_last=True)
     if increment.protected_until is None:
         raise BackupFailed("method", increment.obstacle)
 
 
-def _is_streamed(node: Node, key: str, pin: VolumePin) -> bool:
-    listing = list_continuous(node.restic()).of_volume(key)
-    volume = node.volume(key).path
+def _is_streamed(listing: Listing, volume: Path, pin: VolumePin) -> bool:
     return any(_has_all_wal(listing, pieces, volume, pin) for pieces in listing.streams().values())
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from manor.cli.confirmation import confirm
@@ -87,7 +87,7 @@ def _down(context: Context) -> None:
         refuse_cut_off_nodes(context.connection, project, None, context.is_running)
     if doomed:
         access = _access(context)
-        report_findings(inspect_removal(access, [_plan_removal(access, name) for name in doomed]), to_stderr)
+        report_findings(inspect_removal(access, _plan_removals(access, doomed)), to_stderr)
     if not effects:
         print(f"{project} is not deployed {place}")
     elif _is_confirmed(context, f"{' and '.join(effects)} {place}", to_type=project if doomed else None):
@@ -95,10 +95,10 @@ def _down(context: Context) -> None:
         for name in doomed:
             changes.pending(name, f"the volume {name} was not deleted")
         if is_deployed:
-            for name in doomed:
-                check_removal(access, _plan_removal(access, name))
+            for plan in _plan_removals(access, doomed):
+                check_removal(access, plan)
             remove_project(context.agent, project, keeps_volumes=not options.volumes, is_running=context.is_running)
-        run_removals(access, [_plan_removal(access, name) for name in doomed], print, is_forced=options.yes)
+        run_removals(access, _plan_removals(access, doomed), print, is_forced=options.yes)
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
@@ -136,8 +136,9 @@ def _access(context: Context) -> VolumeAccess:
     return VolumeAccess(context.cluster, context.agent, to_stderr)
 
 
-def _plan_removal(access: VolumeAccess, name: str) -> RemovalPlan:
-    return plan_removal(fetch_inventory(access), RemoveRequest(name=name))
+def _plan_removals(access: VolumeAccess, names: Sequence[str]) -> list[RemovalPlan]:
+    inventory = fetch_inventory(access)
+    return [plan_removal(inventory, RemoveRequest(name=name)) for name in names]
 
 
 def _project_volumes(context: Context, view: ClusterView) -> list[str]:
