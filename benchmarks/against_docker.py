@@ -7,6 +7,9 @@ the peer.
 `against_docker:PROJECT` runs one of PARTS. `orders` and `storefront` are examples on stand-in images; the others are
 generated. The releases of `storefront` are built beforehand, and Chromium visits them on one side after the other.
 `headline` has the rows of `small` and `orders` that the README quotes, from fewer changes and with no second engine.
+`variants` has the small project with a `RUN` after its `COPY`, with 20,000 files to copy, and of an ordinary user.
+
+With latency, ssh has its default settings: Docker's command opens a connection, and manor keeps its own for a minute.
 """
 
 from __future__ import annotations
@@ -16,8 +19,11 @@ import http.client
 import itertools
 import json
 import os
+import re
+import shutil
 import statistics
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -28,7 +34,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images
+from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images, write_source_files
 from manor.demo.cluster import Cluster
 from manor.demo.wait import wait_until
 from tests.compose.applications import orders, storefront
@@ -37,9 +43,10 @@ from tests.compose.applications.visitors import Report, visit_through_releases
 from tests.compose.deployment import Deployer
 from tests.demo import docker
 from tests.demo.machines import machines
+from tests.vagga.projects import USER, ensure_user
 
 PEER = "Docker Compose"
-PROJECTS = ("small", "large", "staged", "storefront", "orders")
+PROJECTS = ("small", "variants", "large", "staged", "storefront", "orders")
 PARTS = (*PROJECTS, "headline")
 ORDERS_REQUESTS_PER_S = 20
 TRAFFIC_MARGIN_S = 3.0  # before and after each change
@@ -50,6 +57,9 @@ RETIRED_WITHIN_S = 1.0  # the old instances stop after the command has returned
 DAEMONS_MIB_MAX = 181
 CONFIGS_KIB_MAX = 16
 SMALL = Shape("small", megabytes=198, files=6000)
+WITH_RUN = replace(SMALL, name="run", steps="COPY server.py .\nRUN python3 -m compileall -q server.py")
+MANY_FILES = replace(SMALL, name="many", steps="COPY . .", source_files=20_000)
+LATENCY_MS = 50
 FULL = Shape("full", megabytes=500, files=30_000, built=4, pulled=4, is_stateful=True)
 TENTH = replace(FULL, name="tenth", megabytes=50, files=3000)
 SINGLE = replace(FULL, name="single", built=1, is_stateful=False)
@@ -129,6 +139,24 @@ class Manor:
         yield
         self._prefix = []
 
+    @contextlib.contextmanager
+    def as_ordinary_user(self, project: Path) -> Iterator[None]:
+        """Deploy as a user with subordinate ids, who gets the project and a copy of the saved cluster."""
+        ensure_user()
+        before, home = self._builder, project.with_name("user")
+        shutil.copytree(self._user.directory / "manor", home / "manor")
+        for name in ("key", "known_hosts", "ssh_config"):
+            shutil.copy(self.cluster.directory / name, home)
+        for file in (home / "ssh_config", *home.glob("manor/clusters/*/cluster.yaml")):
+            file.write_text(file.read_text().replace(str(self.cluster.directory), str(home)))
+        project.mkdir()
+        project.parent.chmod(0o755)
+        subprocess.run(["chown", "-R", f"{USER}:", home, project], check=True)
+        self._prefix = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
+        self._builder = before | {"HOME": str(home), "XDG_CONFIG_HOME": str(home), "USER": USER, "LOGNAME": USER}
+        yield
+        self._prefix, self._builder = [], before
+
     def delivered_files(self) -> dict[Path, int]:
         """Return the sizes of the distinct files that the node has received."""
         objects = self.cluster.file(self.cluster.names[0], "/var/lib/lithos/containers").glob("*/.objects/**/*")
@@ -177,9 +205,12 @@ def run(size: Size, parts: Collection[str] = ()) -> Iterable[Row]:
         if "small" in parts:
             with _deployed(sides, home, SMALL) as project:
                 yield from _small_rows(project, runs)
+                yield from _latency_rows(project, runs)
                 if is_full:
-                    yield _engine_row(project, engine(), "classic", runs)
-                    yield _engine_row(project, engine(), "containerd", runs, at_most=1.5)
+                    yield _engine_row(project, engine(), "classic", runs, at_most=0.9)
+                    yield _engine_row(project, engine(), "containerd", runs, at_most=0.9)
+        if "variants" in parts:
+            yield from _variant_rows(sides, home, size, runs)
         if "large" in parts:
             yield from _large_rows(sides, home, engine, size, runs)
         if "staged" in parts:
@@ -201,7 +232,8 @@ def _large_rows(
             ours, peers = project.measure(runs, code=True)
             answered[shape], delivered[shape] = ours.answered_s, ours.stages["transfer"]
             what = f"{shape.built} of {shape.built + shape.pulled} services, {shape.megabytes} MB"
-            yield Row(f"one line, {what}", ours.answered_s, "s", PEER, peers.answered_s, note=_profile(ours))
+            figures = ours.answered_s, "s", PEER, peers.answered_s
+            yield Row(f"one line, {what}", *figures, at_most=1.0 if shape is FULL else None, note=_profile(ours))
             if shape.is_stateful:
                 figures = ours.stateful_downtime_s, "s", PEER, peers.stateful_downtime_s
                 yield Row("  downtime of the service with a volume", *figures, at_most=1.2)
@@ -339,18 +371,51 @@ def _setting_rows(project: Project, runs: int) -> Iterator[Row]:
 def _small_rows(project: Project, runs: int) -> Iterator[Row]:
     ours, peers = project.measure(runs, code=True)
     figures = ours.answered_s, "s", PEER, peers.answered_s
-    yield Row("one line, until the new code answers", *figures, at_most=1.5, note=_profile(ours))
+    yield Row("one line, until the new code answers", *figures, at_most=0.85, note=_profile(ours))
     note = f"{PEER}: {peers.failed_requests}"
     yield Row("  failed meanwhile", ours.failed_requests, "requests", at_most=0, note=note)
     yield Row("  until the command returns", ours.returned_s, "s", PEER, peers.returned_s)
     figures = ours.returned_s - WATCHED_S, "s", f"{PEER}'s new code", peers.answered_s
     yield Row("  that without watching the new instance", *figures, at_most=1.5)
-    our_s, peer_s = in_turn(
-        6 * runs - 5, *(partial(seconds, partial(side.deploy, project.directory)) for side in project.sides)
-    )
-    yield Row("no change", our_s, "s", PEER, peer_s, at_most=1.5)
+    yield _no_change_row("no change", project, runs, at_most=1.1)
     our_mib, peer_mib = map(_daemons_mib, project.sides)
     yield Row("memory of the node's daemons (PSS)", our_mib, "MiB", PEER, peer_mib, at_most=DAEMONS_MIB_MAX / peer_mib)
+
+
+def _no_change_row(title: str, project: Project, runs: int, at_most: float) -> Row:
+    works = (partial(seconds, partial(side.deploy, project.directory)) for side in project.sides)
+    our_s, peer_s = in_turn(6 * runs - 5, *works)
+    return Row(title, our_s, "s", PEER, peer_s, at_most=at_most)
+
+
+def _latency_rows(project: Project, runs: int) -> Iterator[Row]:
+    with contextlib.ExitStack() as stack:
+        for side in project.sides:
+            stack.enter_context(_with_latency(side.cluster))
+        project.measure(1, code=True)
+        yield _change_row(f"one line, with {LATENCY_MS} ms of latency", project, runs, at_most=0.9)
+        yield _no_change_row("  no change", project, runs, at_most=0.7)
+
+
+@contextlib.contextmanager
+def _with_latency(cluster: Cluster) -> Iterator[None]:
+    file = cluster.directory / "ssh_config"
+    before = file.read_text()
+    proxy = f"ProxyCommand {sys.executable} -IS {Path(__file__).with_name('delayed_link.py')} %h %p {LATENCY_MS}\n"
+    file.write_text(proxy + re.sub(r" *Control.*\n", "", before))
+    yield
+    file.write_text(before)
+
+
+def _variant_rows(sides: tuple[Manor, Docker], home: Path, size: Size, runs: int) -> Iterator[Row]:
+    with _deployed(sides, home, WITH_RUN) as project:
+        yield _change_row("one line, with a `RUN` after the `COPY`", project, runs, at_most=1.15)
+    with _deployed(sides, home, MANY_FILES if size is Size.FULL else replace(MANY_FILES, source_files=200)) as project:
+        yield _change_row(f"one of {project.shape.source_files:,} files", project, runs, at_most=0.6)
+    shape = replace(SMALL, name="rootless")
+    with sides[0].as_ordinary_user(home / shape.name), _deployed(sides, home, shape) as project:
+        yield _change_row("one line, from a client that is not root", project, runs)
+        yield _no_change_row("  no change", project, runs, at_most=1.1)
 
 
 @dataclass(slots=True)
@@ -396,10 +461,13 @@ def _deployed(sides: tuple[Manor, Docker], home: Path, shape: Shape) -> Iterator
     project = Project(sides, home / shape.name, shape)
     write_images(project.directory / "images", shape)
     sides[1].load(project.directory)
+    for side in sides:
+        write_source_files(side.directory(project.directory), shape)
     project.measure(1)
     yield project
     for side in sides:
         side.remove(project.directory)
+        shutil.rmtree(side.directory(project.directory) / "source", ignore_errors=True)
 
 
 def _request_until(address: str, port: int, wanted: str, may_end: threading.Event) -> list[tuple[float, str | None]]:

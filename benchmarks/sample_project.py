@@ -43,7 +43,7 @@ DOCKERFILE = """\
 ARG BASE
 FROM ${BASE}
 WORKDIR /app
-COPY server.py .
+%s
 USER app
 CMD ["python3", "server.py"]
 """
@@ -73,6 +73,8 @@ class Shape:
     pulled: int = 0
     is_stateful: bool = False
     is_staged: bool = False
+    steps: str = "COPY server.py ."  # of the Dockerfile
+    source_files: int = 0  # beside server.py, which never change
 
 
 def write_images(directory: Path, shape: Shape) -> None:
@@ -82,6 +84,13 @@ def write_images(directory: Path, shape: Shape) -> None:
     ballast = _ballast(shape.files - len(members), shape.megabytes * 10**6 - sum(member.size for member in members))
     write_layout(directory / "runtime", layers, Env=[PATH])
     write_layout(directory / "base", [*layers, ballast], Env=[PATH])
+
+
+def write_source_files(directory: Path, shape: Shape) -> None:
+    for number in range(shape.source_files):
+        file = directory / f"source/{number // FILES_PER_DIRECTORY}/{number}.py"
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(f"NUMBER = {number}\n" * 100)
 
 
 def _ballast(files: int, size: int) -> bytes:
@@ -111,7 +120,7 @@ def project_files(shape: Shape, images: str, version: int, setting: int) -> dict
     compose = {"name": shape.name, "services": services} | ({"volumes": {"data": None}} if shape.is_stateful else {})
     return {
         "compose.yaml": yaml.safe_dump(compose),
-        "Dockerfile": STAGED_DOCKERFILE if shape.is_staged else DOCKERFILE,
-        ".dockerignore": "*\n!server.py\n",
+        "Dockerfile": STAGED_DOCKERFILE if shape.is_staged else DOCKERFILE % shape.steps,
+        ".dockerignore": "*\n!server.py\n!source\n",
         "server.py": SERVER % version,
     }
