@@ -4,6 +4,7 @@ Commands query n1 first, n2 is the leader, and the project `shop` runs on n3. On
 """
 
 import contextlib
+import http.client
 import io
 import json
 import math
@@ -18,6 +19,7 @@ from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
 from manor.deployment.execute import upload
 from manor.features import Feature
+from manor.http.pipelining import STOP_ON_FAILURE
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems
 from manor.model.responses import Leader, NodeOffer, Status
@@ -372,7 +374,7 @@ class TroubledCluster(VirtualClock):
 
 
 class _Socket(contextlib.AbstractContextManager):
-    """The tunnel of one request, as far as `http.client` uses it."""
+    """The tunnel of one round trip, as far as `http.client` uses it."""
 
     def __init__(self, cluster, node):
         self._cluster = cluster
@@ -391,12 +393,19 @@ class _Socket(contextlib.AbstractContextManager):
     def sendall(self, data):
         self._sent += data
 
-    def makefile(self, _mode):
-        head, _, body = self._sent.partition(b"\r\n\r\n")
-        method, path, *_ = head.decode().split()
-        try:
-            status, document = 200, self._cluster.respond(self._node, method, path, body, self._timeout_s)
-        except Response as response:
-            status, document = response.status, response.document
-        content = msgspec.json.encode(document)
-        return io.BytesIO(b"HTTP/1.1 %d -\r\nContent-Length: %d\r\n\r\n%b" % (status, len(content), content))
+    def makefile(self, _mode, **_):
+        responses, requests = b"", io.BytesIO(self._sent)
+        while line := requests.readline():
+            method, path, *_ = line.decode().split()
+            headers = http.client.parse_headers(requests)
+            body = requests.read(int(headers.get("Content-Length", 0)))
+            try:
+                status, document = 200, self._cluster.respond(self._node, method, path, body, self._timeout_s)
+            except Response as response:
+                status, document = response.status, response.document
+            content = msgspec.json.encode(document)
+            ending = b"Connection: close\r\n" * (status >= 400 and STOP_ON_FAILURE in headers)
+            responses += b"HTTP/1.1 %d -\r\n%bContent-Length: %d\r\n\r\n%b" % (status, ending, len(content), content)
+            if ending:
+                break
+        return io.BytesIO(responses)

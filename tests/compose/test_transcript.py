@@ -70,7 +70,8 @@ PROGRESS = re.compile(
     r"|shop: (waits for|rolling back to) "
     r"|(db|web): (starting|not ready yet|failing|restarted) on "
     r"|migrate: running"
-    r"|build: (running|ready)"
+    r"|build: (running|ready|.* \(\d+ s\)$)"
+    r"|shop: uploading .* to node1: \d+ %"
     r"|shop/data: \w+ing .* \(node1\)$"
 )
 SERVICE_ROW = re.compile(r"(db|migrate|web): ")

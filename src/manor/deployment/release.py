@@ -66,10 +66,11 @@ class BuiltRelease:
     node_build: RemoteImages | None = None  # set if the images were built on a node
     hazards: tuple[str, ...] = ()  # of replacing the running release, which only its source shows
     has_new_needs: bool = False  # its origin has to be stored, even if its content runs already
-    replaces: Sequence[str] | None = None  # the versions that it was checked against; None: any
     orphans: Sequence[str] = ()  # services that it keeps, although the Compose file no longer has them
     _sources: dict[Path, Source] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)
+    # The versions that it was checked against. None stands for any.
+    replaces: Sequence[str] | None = field(default=None, kw_only=True)
 
     def with_spec(self, spec: ReleaseSpec) -> Self:
         return replace(self, spec=spec)

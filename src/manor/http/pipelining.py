@@ -21,7 +21,7 @@ class SharedSocket:
 
     def __init__(self, connected: socket.socket) -> None:
         self._socket = connected
-        self._reader = _SharedReader(connected.makefile("rb", buffering=0))
+        self._reader: _SharedReader | None = None
         self._unsent: list[bytes] = []
 
     def exchange(self, like: http.client.HTTPConnection) -> http.client.HTTPConnection:
@@ -35,9 +35,9 @@ class SharedSocket:
 
     def makefile(self, _mode: str) -> io.BufferedReader:
         """Send the requests, if this is the first response, and return the reader."""
-        unsent, self._unsent = b"".join(self._unsent), []
-        if unsent:
-            self._socket.sendall(unsent)
+        if self._reader is None:
+            self._socket.sendall(b"".join(self._unsent))
+            self._reader = _SharedReader(self._socket.makefile("rb", buffering=0))
         return self._reader
 
     def close(self) -> None:
@@ -45,4 +45,5 @@ class SharedSocket:
 
     def release(self) -> None:
         """Leave the socket to its owner."""
-        self._reader.raw.close()
+        if self._reader is not None:
+            self._reader.raw.close()

@@ -71,6 +71,7 @@ CHANGES = Changes(
         "deployment.volume_notices": "deployment.assemble.volume_notices",
     },
     names={
+        "deployment.execute.upload:PARALLEL": "client.push:PARALLEL",
         "deployment.architectures:record_architecture": "compatibility.retired.deployment.in_place:record_architecture",
         "deployment.architectures:record_if_rebuilt": "compatibility.retired.deployment.in_place:record_if_rebuilt",
         "deployment.assemble.build_images:OUTDATED": "compatibility.retired.unused.deployment:OUTDATED",

@@ -129,7 +129,6 @@ CHANGES = Changes(
         "verwalter.images.service:Delivered": "ImageService",
         "verwalter.images.service:FETCH_WITHIN_S": "verwalter.images.fetch:FETCH_WITHIN_S",
         "verwalter.images.service:LOOK_EVERY_S": "MAINTAIN_EVERY_S",
-        "verwalter.images.service:PATH": "verwalter.images.peer_client:PATH",
         "verwalter.images.service:RELEASE": "verwalter.images.routes:RELEASE",
         "verwalter.images.service:STRANGERS_ASKED": "verwalter.images.fetch:RANDOM_SOURCES",
         "verwalter.images.service:TOLD_AFTER_S": "verwalter.images.fetch:REPORT_AFTER_S",
