@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 from manor.backup.continuous import increments, maintenance, moments, wal_files
-from manor.backup.continuous.model import Listing, Piece
+from manor.backup.continuous.model import Listing
 from manor.backup.continuous.repository import list_continuous
+from manor.backup.continuous.stream_checks import read_own_control
 from manor.backup.methods import is_excluded
 from manor.backup.model import BackupFailed, failure_of
 from manor.backup.node import Node
@@ -43,22 +44,14 @@ def store_last_writes(node: Node, key: str) -> None:
 
 
 def _is_streamed(listing: Listing, volume: Path, pin: VolumePin) -> bool:
-    return any(_has_all_wal(listing, pieces, volume, pin) for pieces in listing.streams().values())
-
-
-def _has_all_wal(listing: Listing, pieces: list[Piece], volume: Path, pin: VolumePin) -> bool:
     """Return whether a stream leads from a base to the end of the WAL that is in the volume."""
-    stream = pieces[0].stream
-    if (stream.volume_id, stream.generation) != (pin.id, pin.generation):
-        return False
-    try:
-        control = wal_files.read_control(volume, stream.directory)
-        end = wal_files.server_end(volume, stream, control.checkpoint)
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    if (str(control.system_id), control.timeline) != (stream.system_id, stream.timeline):
-        return False
-    return moments.reaches_position(listing, pieces, end)
+    for pieces in listing.streams().values():
+        stream = pieces[0].stream
+        if (control := read_own_control(stream, volume, pin)) is not None:
+            end = wal_files.server_end(volume, stream, control.checkpoint)
+            if moments.reaches_position(listing, pieces, end):
+                return True
+    return False
 
 
 def main() -> int:

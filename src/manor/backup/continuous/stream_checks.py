@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from manor.backup import dumps
 from manor.backup.continuous import unlogged_files, wal_files
+from manor.backup.continuous.model import Stream
 from manor.backup.continuous.spool import Spool
 from manor.backup.continuous.unlogged_files import UnloggedFiles
 from manor.backup.model import Target
@@ -16,17 +18,21 @@ from manor.volumes.pin import VolumePin
 _UNSENT_SETTINGS_MAX: Final = 4  # a file that changes all the time must not fill the repository with snapshots
 
 
+def read_own_control(stream: Stream, volume: Path, pin: VolumePin) -> wal_files.Control | None:
+    """Return `pg_control` if the volume has the database and timeline of a stream."""
+    if (pin.id, pin.generation) != (stream.volume_id, stream.generation):
+        return None
+    try:
+        control = wal_files.read_control(volume, stream.directory)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return control if (str(control.system_id), control.timeline) == (stream.system_id, stream.timeline) else None
+
+
 def is_of_copy(spool: Spool, target: Target, pin: VolumePin) -> bool:
     """Return whether the volume still has the content that a spool's WAL belongs to."""
-    stream = spool.stream
-    try:
-        control = wal_files.read_control(target.path, stream.directory)
-        inode = target.path.stat().st_ino
-    except (FileNotFoundError, NotADirectoryError):
-        return False
-    found = pin.id, pin.generation, inode, str(control.system_id), control.timeline
-    is_same = found == (stream.volume_id, stream.generation, spool.inode, stream.system_id, stream.timeline)
-    return is_same and control.has_full_page_writes
+    control = read_own_control(spool.stream, target.path, pin)
+    return control is not None and control.has_full_page_writes and target.path.stat().st_ino == spool.inode
 
 
 def has_same_layout(spool: Spool, target: Target, found: UnloggedFiles) -> bool:
