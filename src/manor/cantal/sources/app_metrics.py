@@ -33,6 +33,7 @@ from manor.cantal.sources.processes import Process
 from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, SeriesWriter, Tick
 from manor.cantal.store.series import REFUSED, Columns, SeriesTable, labels_of
 from manor.kernel import syscalls
+from manor.kernel.files import closing_fd
 from manor.kernel.fs_credentials import FileIdentity, opening_files_as
 from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
 
@@ -113,17 +114,13 @@ def find(proc_root: str, process: Process) -> OpenedDirectory | None:
     identity = FileIdentity(ids[0][3], ids[1][3], tuple(ids[2]))
     inner = status.get(b"NSpid", str(process.pid).encode()).split()[-1].decode()
     text = os.fsdecode(named)
-    root = os.open(f"{path}/{'root' if text.startswith('/') else 'cwd'}", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with opening_files_as(identity):
-            fd = open_inside(root, text, os.O_PATH | os.O_DIRECTORY)
-            try:
-                _check_file_system(fd)
-                opened = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=fd)
-            finally:
-                os.close(fd)
-    finally:
-        os.close(root)
+    with (
+        closing_fd(os.open(f"{path}/{'root' if text.startswith('/') else 'cwd'}", os.O_PATH | os.O_DIRECTORY)) as root,
+        opening_files_as(identity),
+        closing_fd(open_inside(root, text, os.O_PATH | os.O_DIRECTORY)) as fd,
+    ):
+        _check_file_system(fd)
+        opened = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=fd)
     facts = os.fstat(opened)
     return OpenedDirectory(opened, (facts.st_dev, facts.st_ino), text, identity, inner)
 
@@ -151,14 +148,11 @@ def list_files(fd: int, identity: FileIdentity, known: dict[str, int]) -> Direct
 
 def _open_regular(directory: int, name: str) -> int:
     """Check the file type through an O_PATH descriptor, then reopen that same file for reading."""
-    fd = open_beneath_no_symlinks(directory, name, os.O_PATH | os.O_NOFOLLOW, same_mount=True)
-    try:
+    with closing_fd(open_beneath_no_symlinks(directory, name, os.O_PATH | os.O_NOFOLLOW, same_mount=True)) as fd:
         if not stat.S_ISREG(os.fstat(fd).st_mode):
             raise OSError(0, "not a regular file")
         _check_file_system(fd)
         return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
-    finally:
-        os.close(fd)
 
 
 def _check_file_system(fd: int) -> None:
@@ -224,14 +218,11 @@ class Opener:
 
 
 def _close_all(result: Any) -> None:
-    for fd in (
-        [result.fd]
-        if isinstance(result, OpenedDirectory)
-        else result.opened.values()
-        if isinstance(result, DirectoryListing)
-        else []
-    ):
-        os.close(fd)
+    if isinstance(result, OpenedDirectory):
+        os.close(result.fd)
+    elif isinstance(result, DirectoryListing):
+        for fd in result.opened.values():
+            os.close(fd)
 
 
 # -- in the scan thread ------------------------------------------------------------------------------------------------
