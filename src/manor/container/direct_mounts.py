@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Sequence
 from typing import Final
 
 from manor.container.plan import Mount
 from manor.kernel import mounts
+from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 
 _FLAGS: Final = mounts.MS_NOSUID | mounts.MS_NODEV
@@ -41,9 +41,8 @@ def _mount(mount: Mount, target: str) -> None:
         mounts.bind(_path_of(mount), target)
     else:
         assert isinstance(source, tuple)
-        with contextlib.ExitStack() as opened:
-            opened.callback(os.close, source_fd := open_beneath_no_symlinks(source[0], source[1] or ".", os.O_PATH))
-            opened.callback(os.close, target_fd := os.open(target, os.O_PATH))
+        opened = open_beneath_no_symlinks(source[0], source[1] or ".", os.O_PATH)
+        with closing_fd(opened) as source_fd, closing_fd(os.open(target, os.O_PATH)) as target_fd:
             mounts.bind_descriptors(source_fd, target_fd, read_only=kind == "read-only")
 
 

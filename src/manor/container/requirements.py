@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import re
 import subprocess
 from typing import Final
 
 KERNEL_LEAST: Final = (5, 12)  # mount_setattr(2), which manor-init calls
 # The newest options that the launcher uses. Distributions backported them, so the version number does not tell.
 BUBBLEWRAP_OPTIONS: Final = ("--bind-fd", "--ro-bind-fd", "--size", "--perms")
-
-
-def kernel_version() -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", os.uname().release)[:2])
 
 
 def bubblewrap_problem(path: str) -> str | None:

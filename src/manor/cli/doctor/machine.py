@@ -12,8 +12,9 @@ from typing import Final
 from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import check_cgroups
 from manor.cli.doctor.self_test import check_this_node
-from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
+from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem
 from manor.findings import Finding, Severity
+from manor.kernel.process import kernel_version
 from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers

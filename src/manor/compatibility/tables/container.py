@@ -9,5 +9,6 @@ CHANGES = Changes(
     },
     names={
         "container.launch:Surroundings": "LaunchOptions",
+        "container.requirements:kernel_version": "kernel.process:kernel_version",
     },
 )

@@ -17,10 +17,11 @@ from manor import findings
 from manor.config.errors import ManorError
 from manor.container.launch import BWRAP, INIT, LaunchFailed, LaunchOptions, launch
 from manor.container.plan import Plan
-from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem, kernel_version
+from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem
 from manor.findings import Severity
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
+from manor.kernel.process import kernel_version
 from manor.vagga.build.garbage_collection import ALL_IDS
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, cleanup_on_signal, describe_os_error
