@@ -226,7 +226,8 @@ def test_the_plan_says_what_is_given_up_and_whose_passwords_apply():
         "the live copy on a; all writes since the backup, over 5h ago, are given up" in text and "needs 3.0 MiB" in text
     )
     assert steps(cluster, into="staging", node="b") == {"staging/data": ("a45", "b")}
-    assert "with the passwords of shop" in plan(cluster, into="staging").warnings[0]
+    warning = plan(cluster, into="staging").warnings[0]
+    assert "service keeps its own password; all other database users get their passwords from shop" in warning
 
 
 def test_the_volumes_of_a_node_must_fit_together_and_leave_a_reserve():

@@ -9,7 +9,7 @@ from manor.backup.history import expired_in_sets
 from manor.backup.sets import scheduled_set
 from manor.model.backup_status import VolumeBackupStatus
 from manor.model.schedule_parts import Schedule
-from manor.volume_operations.backup_sets import back_up_together
+from manor.volume_operations.backup_sets import Attempt, back_up_together
 from manor.volumes.pin import OffSiteBackup
 from tests.backup.test_restore_plan import DATA, HOUR, facts, pin, plan, taken
 
@@ -91,3 +91,11 @@ def test_a_set_stays_whole_while_any_of_its_volumes_keeps_it():
     assert expired_in_sets(snapshots, DATA, "own", pins, {"last": 1}) == {"a2"}
     assert expired_in_sets(snapshots, MEDIA, "own", pins, {"last": 1}) == {"a3"}
     assert expired_in_sets(snapshots, DATA, "own", {DATA: pin()}, {"last": 1}) == {"a2", "a5"}
+
+
+def test_a_backup_that_freezes_a_database_says_for_how_long():
+    def describe(method):
+        return Attempt(volume=DATA, snapshot=replace(taken(45), method=method)).describe_success()
+
+    assert describe("paused").endswith("(method: paused); this method freezes a running database for up to 10 s")
+    assert describe("live") == f"{DATA}: saved as a45 (method: live)"

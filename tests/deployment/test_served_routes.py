@@ -306,7 +306,7 @@ def test_a_change_counts_the_requests_that_the_ingress_has_failed_meanwhile(fail
         if fails:
             raise DeployFailed("it was rolled back")
     assert warnings == [
-        "shop/web: the ingress failed 9 requests meanwhile: "
+        "shop/web: 9 requests failed meanwhile: "
         "7 waited for a new instance until `update.max-wait` ran out; 2 found no ready instance"
     ]
 

@@ -16,6 +16,8 @@ from manor.model.responses import CertificateInfo, Kind, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.ctl import command as ctl
+from manor.volumes.policy.placement import why_unavailable
+from manor.volumes.transitions import create
 from tests.verwalter.scheduler.inputs import members_of
 
 NOW, MINUTE = 1_800_000_000_000, 60_000
@@ -318,6 +320,25 @@ def test_services_on_one_dead_node_are_one_problem_that_knows_their_backups(back
     assert f"No backup of {missing} is known" in problem.remedy
     assert (problem.command, "restore" in problem.remedy) == (command, command == RESTORE)
     assert ("laptop:data.tar" in problem.remedy) == ("saved" in backups)
+
+
+@pytest.mark.parametrize(
+    ("pin", "obstacle", "message"),
+    [
+        (create("site/data", "n2", 1, 0), None, "db is waiting: volume `data` is being created"),
+        (None, "no node fits", "1 of db cannot be placed: volume `data` has no node yet: no node fits"),
+    ],
+)
+def test_a_volume_that_is_being_created_is_no_failure_to_place_its_service(pin, obstacle, message):
+    world = World()
+    wait = why_unavailable("site/data", pin, {}, obstacle)
+    world.site.update(
+        unplaced={"db": 1},
+        unplaced_reasons={"db": f"volume `data` {wait.text}"},
+        volume_waits={"db": {"cause": wait.cause, "volume": "site/data", "node": pin and pin.host}},
+    )
+    assert world.look() == ["unplaceable"]
+    assert world.problems[0].message == f"site: {message}"
 
 
 def test_the_command_for_a_dead_node_changes_nothing():

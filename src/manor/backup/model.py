@@ -20,6 +20,7 @@ from manor.volumes.pin import RestorePoint
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
+PAUSE_MAX_S: Final = 10.0  # the longest that a `paused` copy freezes a database at a time
 END_OF_TIME_MS: Final = 2**62  # of `--at now`
 CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.backup.inside import containers_using
-from manor.backup.model import BackupFailed, Capture, Target
+from manor.backup.model import PAUSE_MAX_S, BackupFailed, Capture, Target
 from manor.backup.volume_mount import mount_privately
 from manor.config.program_errors import first_errors
 from manor.kernel import cgroups
@@ -28,7 +28,6 @@ from manor.kernel.watchdog import undoing
 from manor.model.backup_status import FailureCause
 from manor.volumes.database_files import find_sqlite_files
 
-PAUSE_MAX_S: Final = 10.0
 EXPECTED_PAUSE_MAX_S: Final = 3.0
 SHORT_COPY_BYTES: Final = 128 << 20  # the time of a smaller copy shows the node's load, not the disk's speed
 LOG_WRITTEN_WITHIN_S: Final = 1.1  # MongoDB, and InnoDB if so configured, acknowledge a write before they log it

@@ -28,9 +28,9 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     if is_continuous:
         reach = ", since when it has not changed" if facts.is_unchanged_since(snapshot) else ""
         if snapshot.later_files is not None:
-            reach = _describe_older("a file that was deleted or", snapshot.time)
+            reach = _describe_older("files", snapshot.time, "were deleted, or changed again later")
         elif snapshot.replay is not None and snapshot.replay.settings_until is not None:
-            reach = _describe_older("a settings file that", snapshot.replay.settings_until)
+            reach = _describe_older("settings", snapshot.replay.settings_until, "changed again later")
         source = f"the continuous backup of {snapshot.volume} ({place})\n  reaches:  {format_moment(moment)}{reach}"
     if step.replaces == "new":
         replaces = "nothing that a service has written"
@@ -43,5 +43,5 @@ def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -
     return f"{step.volume} on {step.node}\n  from:     {source}\n  replaces: {replaces}\n  space:    {fit}"
 
 
-def _describe_older(subject: str, oldest: int) -> str:
-    return f"\n  except:   {subject} has changed again since may be as old as {format_time(oldest)}"
+def _describe_older(subject: str, oldest: int, cause: str) -> str:
+    return f"\n  except:   some {subject} may be as old as {format_time(oldest)} (those that {cause})"

@@ -91,8 +91,8 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
         if snapshot is not None and snapshot.volume != key and snapshot.method not in _WITHOUT_ACCOUNTS:
             source = snapshot.volume.partition("/")[0]
             plan.warnings.append(
-                f"database users in the backup come into {key} with the passwords of {source},"
-                " except those that the variables of a deployed service name"
+                f"in {key}, a deployed PostgreSQL, MariaDB or MySQL service keeps its own password;"
+                f" all other database users get their passwords from {source}"
             )
     plan.warnings += compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
     return plan

@@ -54,7 +54,7 @@ def _warn_of_new(connection: Connection, projects: Collection[str], before: Mapp
     for service, causes in sorted(failures.items()):
         reasons = "; ".join(f"{count} {_REASONS.get(cause, cause)}" for cause, count in causes.most_common())
         requests = "1 request" if causes.total() == 1 else f"{causes.total()} requests"
-        warn(visible(f"{service}: the ingress failed {requests} meanwhile: {reasons}"))
+        warn(visible(f"{service}: {requests} failed meanwhile: {reasons}"))
 
 
 def _new_failures(

@@ -28,11 +28,7 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
         key = attempt.volume
         if attempt.error is not None:
             raise ManorError(f"nothing was deployed, because the backup of {key} failed: {attempt.error}")
-        snapshot = attempt.snapshot
-        if snapshot is None:
-            transfer.say(f"{key}: excluded")
-        else:
-            transfer.say(f"{key}: saved as {snapshot.id[:8]} (method: {snapshot.method})")
+        transfer.say(attempt.describe_success())
 
 
 def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:

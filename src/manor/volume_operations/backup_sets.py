@@ -6,7 +6,7 @@ import secrets
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from manor.backup.model import BackupSnapshot
+from manor.backup.model import PAUSE_MAX_S, BackupSnapshot
 from manor.backup.sets import FILES, database_volumes
 from manor.config.errors import ManorError
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -17,6 +17,14 @@ class Attempt:
     volume: str
     snapshot: BackupSnapshot | None = None  # None without an error: the volume is excluded
     error: ManorError | None = None
+
+    def describe_success(self) -> str:
+        if self.snapshot is None:
+            return f"{self.volume}: excluded"
+        line = f"{self.volume}: saved as {self.snapshot.id[:8]} (method: {self.snapshot.method})"
+        if self.snapshot.method == "paused":
+            line += f"; this method freezes a running database for up to {PAUSE_MAX_S:.0f} s"
+        return line
 
 
 def back_up_together(nodes: BackupNodes, keys: Collection[str]) -> Iterator[Attempt]:

@@ -235,7 +235,7 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     )
     rows, uploads = (" ".join(describe_step(step, cluster, None).split()) for step in result.steps)
     assert "reaches: 1970-01-01T12:00:00.000Z replaces" in rows
-    assert "except: a file that was deleted or has changed again since may be as old as 1970-01-01T06:00:00Z" in uploads
+    assert "except: some files may be as old as 1970-01-01T06:00:00Z (those that were deleted, or changed" in uploads
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
@@ -429,7 +429,7 @@ def test_the_plan_says_how_old_the_settings_may_be_if_they_changed_unseen_around
     )
     cluster = facts([], {DATA: pin()}, continuous=listing)
     described = [describe_step(plan(cluster, at=hour * HOUR).steps[0], cluster, None) for hour in (7, 8, 9)]
-    line = "except:   a settings file that has changed again since may be as old as 1970-01-01T07:00:00Z"
+    line = "except:   some settings may be as old as 1970-01-01T07:00:00Z (those that changed again later)"
     assert [line in text for text in described] == [False, True, False]
 
     listing.pieces[-1] = replace(listing.pieces[-1], settings_until=19 * HOUR)

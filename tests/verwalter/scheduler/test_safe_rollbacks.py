@@ -188,7 +188,7 @@ OBSTACLES = [
     (REWRITTEN, {}, "a file was rewritten"),
     ({"schemas": {}, "unobserved": "db has no client"}, {}, "db has no client"),
     ({"file_doubt": "it holds another store"}, {}, "it holds another store"),
-    (None, {}, "did not observe the data in time"),
+    (None, {}, "could not check for schema changes within 12 s"),
     ({}, {"volume_mounts": {"/srv": {"volume": "/"}}}, "web writes to a directory of its node"),
 ]
 
@@ -703,7 +703,7 @@ def test_a_cluster_without_a_leader_is_asked_for_the_fingerprint_only_once():
     agent = Agent(shop)
     agent.send_action = Mock(side_effect=Refused("no leader", 503, {"code": "not-leader"}))
     line = schema_change.describe_schema_since(Connection(agent), "shop", "v1")
-    assert line.endswith("did not accept the request for a fingerprint") and agent.send_action.call_count == 1
+    assert line.endswith("did not accept the request to check it") and agent.send_action.call_count == 1
 
 
 @pytest.mark.parametrize(

@@ -43,11 +43,10 @@ def _now(context: Context) -> int:
             context.report_error(f"{key}: {attempt.error}")
             status = FAILED
             continue
-        snapshot = attempt.snapshot
-        print(f"{key}: saved as {snapshot.id[:8]} (method: {snapshot.method})" if snapshot else f"{key}: excluded")
+        print(attempt.describe_success())
         changes.forget(key)  # that line says it
-        if snapshot is not None:
-            taken[key] = snapshot.time
+        if attempt.snapshot is not None:
+            taken[key] = attempt.snapshot.time
     listed = partial(backups_listed, taken)  # by `manor volumes`
     nodes.transfer.connection.wait(listed, within_s=math.inf, quiet_s=REPORT_ARRIVES_WITHIN_S, needs_leader=False)
     return status

@@ -16,6 +16,10 @@ from manor.model.responses import InstanceInfo, RoleInfo
 WAIT_SHOWN_AFTER_S: Final = 6.0  # shorter waits are the ordinary steps of an update
 _LOGGED_EVERY_S: Final = 60.0  # the interval between the lines of one row doubles up to this
 _LONG_PAUSE_S: Final = 30.0  # the default `max-wait`
+_LONG_PAUSE_ADVICE: Final = (
+    f"requests fail after waiting for `update.max-wait` ({_LONG_PAUSE_S:.0f} s by default);"
+    " raise that, or set `order: start-first` if two instances can run at once"
+)
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -179,8 +183,7 @@ class ServiceRows(msgspec.Struct):
             down_s = now - service.down_since
             service.down_since = None
             if down_s > _LONG_PAUSE_S:
-                advice = "connections fail after `update.max-wait`, so raise that if it is shorter"
-                yield Row(self.project, f"{name} did not serve for over {down_s:.0f} s; {advice}")
+                yield Row(self.project, f"{name} was down for over {down_s:.0f} s; {_LONG_PAUSE_ADVICE}")
 
 
 def _new_instance_rows(

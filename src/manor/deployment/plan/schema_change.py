@@ -77,16 +77,16 @@ def _observe(agent: Client, project: str, last_id: str, within_s: float) -> Data
     except ClientError:
         result = None
     if result is None or not result.ok:
-        return DataObservation(unobserved="the cluster did not accept the request for a fingerprint")
+        return DataObservation(unobserved="the cluster did not accept the request to check it")
     try:
         condition = partial(_observed, project, last_id)
         return Connection(agent).wait(condition, within_s=within_s, every_s=FAST_POLL_S, unknown_within_s=0)
     except (ClientError, WaitFailed):
-        return DataObservation(unobserved="the nodes did not take a fingerprint in time")
+        return DataObservation(unobserved="the nodes could not check it in time")
 
 
 def _observed(project: str, last_id: str, snapshot: ClusterSnapshot) -> Outcome[DataObservation]:
     state = snapshot.schedule.state_of(project)
     if state is None or state.data_check is None or state.data_check.latest.id == last_id:
-        return Waiting("the fingerprint of the data")
+        return Waiting("a check of the database schemas")
     return Done(state.data_check.latest)

@@ -23,7 +23,7 @@ START_GRACE_MS: Final = 30_000
 STUCK_AFTER_MS: Final = 600_000
 ONE_OFF_JOB_MS: Final = 900_000  # a failed job without a schedule has no next run that would clear the problem
 VOLUME_REMEDIES: Final[dict[VolumeCause, str]] = {
-    "unpinned": "It starts once its volume has a node.",
+    "unpinned": "It starts once its volume is ready.",
     "locked": "It starts again when that has finished.",
     "node_dead": "Start {node}.",
     "gone": "If {node} still has the data, mount its disk or add the node again.",
@@ -213,6 +213,8 @@ def _unplaceable(
         first = daemons[0]
         waits = [role.volume_waits[daemon] for daemon in daemons if daemon in role.volume_waits]
         message = f"{role.unplaced[first]} of {first} cannot be placed"
+        if waits and waits[0].cause == "unpinned" and waits[0].node is not None:
+            message = f"{first} is waiting"  # a node is chosen for its new volume, so nothing is wrong with placement
         if len(daemons) > 1:
             message = f"{', '.join(daemons)} cannot be placed: their volumes are on {waits[0].node}, which is dead"
         elif role.unplaced_reasons.get(first):

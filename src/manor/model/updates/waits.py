@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 class WaitKind(Enum):
     """Each value is what follows "waits for"."""
 
-    FINGERPRINT = "the fingerprint of the data"
+    FINGERPRINT = "a check of the database schemas, which a rollback depends on"
     HEALTH_QUERY = "the health query: {detail}"
     PARTNER_MIGRATIONS = "the migrations of {subject}"
     PARTNER_UPDATE = "the update of {subject}"

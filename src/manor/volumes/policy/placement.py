@@ -103,8 +103,7 @@ def why_unavailable(
 ) -> Wait | None:
     """Return why nothing may use a volume now, or None."""
     if pin is None or pin.state is State.CHOSEN:
-        why = why_unpinned or "the choice is being recorded"
-        return Wait("unpinned", f"has no node yet: {why}")
+        return Wait("unpinned", f"has no node yet: {why_unpinned}" if why_unpinned else "is being created")
     if pin.lock is not None:
         return Wait("locked", f"is locked for {pin.lock.reason}")
     if unattached := _why_not_attached(pin, nodes.get(pin.host)):

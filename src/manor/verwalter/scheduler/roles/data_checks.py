@@ -194,9 +194,9 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
         elif role.now < check.requested_ts + _RESPONSE_WITHIN_MS:
             return None
         else:
-            parts.append(_failure(f"{host} did not observe the data in time"))
+            parts.append(_failure(f"{host} could not check for schema changes within {_RESPONSE_WITHIN_MS // 1000} s"))
     if role.now > check.requested_ts + _RESPONSE_WITHIN_MS:  # as after an election
-        parts.append(_failure("the data was not observed in time"))
+        parts.append(_failure(f"the check for schema changes took over {_RESPONSE_WITHIN_MS // 1000} s"))
     return merge_observations(check.pending, parts)
 
 
