@@ -6,16 +6,18 @@ import os
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from manor.config.dialect import VAGGA
 from manor.config.loader import load
 from manor.vagga.build.cache_keys import Versions
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
+from manor.vagga.inputs import file_digests
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.python_project import expanded_lines
 from manor.vagga.project.loader import Config
-from manor.vagga.warm_start.plan_cache import cache_directory
+from manor.vagga.warm_start.plan_cache import cache_directory, unchanged
 
 
 @pytest.fixture(autouse=True)
@@ -139,11 +141,31 @@ def test_a_file_replaced_by_one_of_equal_size_and_time_is_noticed(root: Path) ->
     assert version(root, BASE) == first
 
 
-def test_a_damaged_cache_of_digests_is_ignored(root: Path, cache: Path) -> None:
+def test_a_damaged_cache_of_digests_is_ignored(root: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_digests, "SETTLED_NS", -(10**9))
     first = version(root, BASE)
-    cache.mkdir(exist_ok=True)
-    (cache / "digests").write_bytes(b"\xff nonsense")
+    (digests,) = cache.glob("file-digests/*")
+    digests.write_bytes(b"\xff nonsense")
     assert version(root, BASE) == first
+
+
+def test_each_project_has_its_own_digests(root: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_digests, "SETTLED_NS", -(10**9))
+    version(root, BASE)
+    version(root / "src", "containers: { c: { setup: [!Depends file] } }")
+    assert sorted(len(msgspec.msgpack.decode(file.read_bytes())) for file in cache.glob("file-digests/*")) == [1, 2]
+
+
+@pytest.mark.parametrize("changed", ["first", "second"])
+def test_each_symlink_on_the_way_to_a_file_is_watched(root: Path, changed: str) -> None:
+    (root / "first").symlink_to("second")
+    (root / "second").symlink_to("src")
+    files = ProjectFiles(root)
+    assert files.text("first/file") == "content"
+    assert unchanged(tuple(files.watched.items()))
+    (root / changed).unlink()
+    (root / changed).symlink_to("elsewhere")
+    assert not unchanged(tuple(files.watched.items()))
 
 
 def test_who_has_no_home_has_no_cache(monkeypatch: pytest.MonkeyPatch) -> None:

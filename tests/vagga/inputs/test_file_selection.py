@@ -125,9 +125,9 @@ def test_an_unchanged_tree_is_walked_once(tmp_path, monkeypatch, settled_ns, wal
     assert [found.path for found in later.select(".", everything)] == [found.path for found in first]
     assert (listed.count(tmp_path), later.watched) == (walks, files.watched)
     (tmp_path / "sub/a").write_text("longer than before")
-    assert later.select(".", everything)[-1].stat.st_size == 18
+    assert later.again().select(".", everything)[-1].stat.st_size == 18
     (tmp_path / "sub/b").touch()
-    assert later.select(".", everything)[-1].path == "sub/b"
+    assert later.again().select(".", everything)[-1].path == "sub/b"
 
 
 def test_by_default_version_control_and_backups_stay_outside(tmp_path: Path) -> None:

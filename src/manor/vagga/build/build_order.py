@@ -6,7 +6,7 @@ import contextlib
 import enum
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -120,22 +120,26 @@ def build(
             stale.add(name)
     jobs = how.jobs or min(JOBS_MAX, os.cpu_count() or 1)
     needed = {name: needs[name] for name in order if name in stale}
+    may_write = any(step.may_write_project for name in needed for step in containers[name].setup)
     try:
-        built = run_all(needed, lambda name: _build_one(images, name, how), jobs)
+        built = run_all(needed, lambda name: _build_one(images, name, how, may_write=may_write), jobs)
     except WorkerFailed:
         trim_buildah_caches(images, needed)  # they may have filled the disk
         raise
-    if built:
-        images.look_again()
-    for name, version in built.items():
-        if version is not None:
-            _warn_if_inputs_changed(images, name, version)
+    # Reading a large tree again takes as long as building from it, so the images wait for that only if they must.
+    is_as_planned = not may_write and all(_has_version(images, name, version) for name, version in built.items())
+    if not is_as_planned:
+        _check_inputs(images, built)
+    elif built:
+        images.forget_images()
     found = {name: images.must_find(name) for name in names}
     for name, image in found.items():
         store.point(image)
         if built.get(name) is not None and is_deployment(name) and not containers[name].layered:
             _warn_of_deployment(images, image)
         on_ready(image)
+    if built and is_as_planned:
+        _check_inputs(images, built)
     unlinked = (image for image in before if image != store.current(image.name))
     if replaced := [image for image in unlinked if image != images.find(image.name)]:
         remove_images(images, replaced)
@@ -152,6 +156,19 @@ def _warn_of_deployment(images: Images, image: Image) -> None:
         warn(f"{image.name}: {text}")
 
 
+def _has_version(images: Images, name: str, version: str | None) -> bool:
+    with contextlib.suppress(UnknownVersion):
+        return images.versions.version(name) == version
+    return False
+
+
+def _check_inputs(images: Images, built: Mapping[str, str | None]) -> None:
+    images.look_again()
+    for name, version in built.items():
+        if version is not None:
+            _warn_if_inputs_changed(images, name, version)
+
+
 def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
     try:
         now = images.versions.version(name)
@@ -163,14 +180,18 @@ def _warn_if_inputs_changed(images: Images, name: str, built: str) -> None:
         warn(f"files of {subject} were changed during the build, and the next call builds again: {changed}")
 
 
-def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
-    """Build a container whose dependencies are built. Returns its version, or None if another process built it."""
+def _build_one(images: Images, name: str, how: BuildOptions, *, may_write: bool) -> str | None:
+    """Build a container whose dependencies are built. Returns its version, or None if another process built it.
+
+    `may_write`: the builds before it may have changed the project.
+    """
     maps, store = images.maps(name), images.store
     with exclusive_lock(store.versions / f".{name}.lock", f"builds {name_container(name)}"):
-        # Others were built meanwhile. The builder reads the files again, so here only a hit needs them confirmed.
+        # Others were built meanwhile. The builder verifies what it copies, but a hit needs the files confirmed.
         images.forget_images()
         may_be_built = not how.is_needed_anyway and not images.needs_build(name)
-        images.look_again()
+        if may_be_built or may_write:
+            images.look_again()
         if may_be_built and not images.needs_build(name):
             return None
         order = _order(images, name, how, maps)
@@ -186,9 +207,7 @@ def _build_one(images: Images, name: str, how: BuildOptions) -> str | None:
         )
 
         def work(ask: CallParent) -> str:
-            directory = Builder(order, ask).build()
-            images.versions.files.save()
-            return directory
+            return Builder(order, ask).build()
 
         with fetcher.held:
             fetcher.held.callback(record_pulls, store, name, fetcher.used_images)

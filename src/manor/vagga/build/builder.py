@@ -1,7 +1,8 @@
 """Build one container: reuse cached layers, run the remaining steps, commit the image.
 
-Each step runs on an overlay of the layers so far. Its cache key is computed just before it runs, and steps that copy
-files verify that they copied exactly that content, so an edit during the build cannot poison the cache.
+Each step runs on an overlay of the layers so far. Its cache key comes from a snapshot of the project, which is renewed
+after each step that may write there. Steps that copy files verify that they copied exactly that content, so an edit
+during the build cannot poison the cache.
 """
 
 from __future__ import annotations
@@ -170,6 +171,8 @@ class Builder:
             try:
                 self._perform(number, step, counted, log)
                 self._done.recipe.append(counted)
+                if step.may_write_project:
+                    self._versions = self._versions.again()
                 return counted.version
             except InputChanged:
                 if attempt == ATTEMPTS - 1:

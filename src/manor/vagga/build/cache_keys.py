@@ -37,6 +37,7 @@ class Versions:
         self.files = files
         self._containers = containers
         self._known: dict[str, list[RecipeStep] | UnknownVersion] = {}
+        self._counted: dict[tuple[str, str], RecipeStep] = {}
 
     def again(self) -> Versions:
         """Return a new instance that reads the project's files again."""
@@ -71,10 +72,13 @@ class Versions:
 
     def count(self, before: str, step: Step) -> RecipeStep:
         """Extend the chain by one step."""
-        counts = step.counts(self.files)
-        other = step.needs_container
-        version = digest([before, step.name, counts, other and self.version(other)])
-        return RecipeStep(step.name, step.title, counts, version)
+        key = before, repr(step)
+        if key not in self._counted:
+            counts = step.counts(self.files)
+            other = step.needs_container
+            version = digest([before, step.name, counts, other and self.version(other)])
+            self._counted[key] = RecipeStep(step.name, step.title, counts, version)
+        return self._counted[key]
 
 
 def digest(value: Any) -> str:

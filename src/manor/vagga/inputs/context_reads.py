@@ -7,7 +7,7 @@ import os
 import posixpath
 import re
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -28,9 +28,14 @@ class ContextPaths:
             len(link) <= len(pattern) and _overlap(link, pattern) for link in symlinks for pattern in self._patterns
         ):
             self._patterns = [[]]
+        self._depth = max(map(len, self._patterns), default=0)
+        self._verdicts: dict[tuple[str, ...], bool] = {}  # by the names that the patterns can tell apart
 
     def __contains__(self, path: str) -> bool:
-        return any(not pattern or _overlap(_names(path), pattern) for pattern in self._patterns)
+        names = tuple(path.split("/", self._depth)[: self._depth]) if path else ()
+        if names not in self._verdicts:
+            self._verdicts[names] = any(_overlap(names, pattern) for pattern in self._patterns)
+        return self._verdicts[names]
 
 
 class ContextReads(ContextPaths):
@@ -50,6 +55,7 @@ class UsableFiles:
         self._selection = selection
         self._top = str(top)
         self._reads = ContextReads(parsed, ())
+        self.dropped: list[str] = []  # absolute paths
 
     def takes(self, path: str, *, is_directory: bool) -> bool:
         return self._selection.takes(path, is_directory=is_directory) and self._is_usable(path, os.R_OK)
@@ -61,13 +67,16 @@ class UsableFiles:
         if path in self._reads:
             return True
         is_utf8 = path.isascii() or not re.search("[\ud800-\udfff]", path)
-        return is_utf8 and os.access(f"{self._top}/{path}", access, follow_symlinks=False)
+        if is_utf8 and os.access(f"{self._top}/{path}", access, follow_symlinks=False):
+            return True
+        self.dropped.append(f"{self._top}/{path}")
+        return False
 
 
 def _names(path: str) -> list[str]:
     return [name for name in posixpath.normpath(f"/{path}").split("/") if name]
 
 
-def _overlap(names: list[str], pattern: list[str]) -> bool:
+def _overlap(names: Sequence[str], pattern: list[str]) -> bool:
     """Whether the path matches the pattern, or is above or below a match."""
     return all(map(fnmatch.fnmatchcase, names, pattern))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import fnmatch
 import os
 import re
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from manor.vagga.errors import ConfigurationError
@@ -20,18 +19,9 @@ class _Pattern(NamedTuple):
     includes: bool
     parts: tuple[str, ...]
 
-    def positions(self, names: Sequence[str]) -> set[int]:
-        """Return how many parts can have been matched after these names. A complete match covers everything below."""
-        states = self._skip_stars({0})
-        for name in names:
-            staying = {at for at in states if at == len(self.parts) or self.parts[at] == "**"}
-            moving = {at + 1 for at in states - staying if fnmatch.fnmatchcase(name, self.parts[at])}
-            if not (states := self._skip_stars(staying | moving)):
-                break
-        return states
 
-    def _skip_stars(self, states: set[int]) -> set[int]:
-        return states | {at + 1 for at in states if self.parts[at : at + 1] == ("**",)}
+# How far the patterns have matched a directory: pairs of a pattern's index and a number of its parts.
+_Positions = frozenset[tuple[int, int]]
 
 
 class DockerIgnore:
@@ -48,13 +38,47 @@ class DockerIgnore:
             glob = re.sub(r"\\(.)", lambda found: f"[{found[1]}]" if found[1] in "*?[" else found[1], glob)
             glob = re.sub(r"(^|/)\*\*(?!/)", r"\1**/*", glob)  # `**.log`, `logs/**`
             self._patterns.append(_Pattern(line.startswith("!"), tuple(re.sub(r"(\*\*/)+", "**/", glob).split("/"))))
+        self._positions = {"": self._skip_stars({(index, 0) for index in range(len(self._patterns))})}
+        self._deciders: dict[_Positions, tuple[re.Pattern[str], list[bool]]] = {}
 
     def takes(self, path: str, *, is_directory: bool) -> bool:
-        names = path.split("/")
-        verdicts = (one.includes for one in reversed(self._patterns) if len(one.parts) in one.positions(names))
-        return ".vagga" not in names and next(verdicts, True)
+        directory, _, name = path.rpartition("/")
+        positions = self._positions_in(directory)
+        if positions not in self._deciders:
+            self._deciders[positions] = self._decider(positions)
+        names, verdicts = self._deciders[positions]
+        found = names.match(name)
+        assert found is not None and found.lastindex is not None
+        return verdicts[found.lastindex - 1] and "/.vagga/" not in f"/{path}/"
 
     def enters(self, path: str) -> bool:
-        names = path.split("/")
-        has_exception = ".vagga" not in names and any(one.includes and one.positions(names) for one in self._patterns)
-        return has_exception or self.takes(path, is_directory=True)
+        has_exception = any(self._patterns[index].includes for index, _ in self._positions_in(path))
+        return (has_exception and "/.vagga/" not in f"/{path}/") or self.takes(path, is_directory=True)
+
+    def _positions_in(self, directory: str) -> _Positions:
+        """A pattern that has matched completely stays so, and covers everything below."""
+        if directory not in self._positions:
+            parent, _, name = directory.rpartition("/")
+            reached = set()
+            for index, at in self._positions_in(parent):
+                parts = self._patterns[index].parts
+                if at == len(parts) or parts[at] == "**":
+                    reached.add((index, at))
+                elif fnmatch.fnmatchcase(name, parts[at]):
+                    reached.add((index, at + 1))
+            self._positions[directory] = self._skip_stars(reached)
+        return self._positions[directory]
+
+    def _skip_stars(self, positions: set[tuple[int, int]]) -> _Positions:
+        skipped = {(index, at + 1) for index, at in positions if self._patterns[index].parts[at : at + 1] == ("**",)}
+        return frozenset(positions | skipped)
+
+    def _decider(self, positions: _Positions) -> tuple[re.Pattern[str], list[bool]]:
+        """Return an expression for the names in a directory, and the verdict for each of its groups."""
+        globs, verdicts = [], []
+        for index, at in sorted(positions, reverse=True):
+            includes, parts = self._patterns[index]
+            if at >= len(parts) - 1:
+                globs.append(parts[at] if at < len(parts) else "*")
+                verdicts.append(includes)
+        return re.compile("|".join(f"({fnmatch.translate(glob)})" for glob in (*globs, "*"))), [*verdicts, True]

@@ -6,28 +6,30 @@ Every path that is examined is recorded, so that a cached plan can be invalidate
 from __future__ import annotations
 
 import errno
+import hashlib
 import os
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from manor.config.files import decode_text
 from manor.kernel import rooted_paths
-from manor.kernel.files import write_whole
 from manor.kernel.holes import sha256_of
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
 from manor.vagga.inputs.file_selection import FileFilter, Selection, parse_rules
-from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory, unchanged
+from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory, save_in_cache, state, unchanged
 
 if TYPE_CHECKING:
     from manor.vagga.warm_start.plan_cache import State
 
 ENTRIES_MAX: Final = 200_000
 TEXT_BYTES_MAX: Final = 16 << 20
+
+_Result = TypeVar("_Result")
 
 
 class SelectedFile(msgspec.Struct, frozen=True, gc=False):
@@ -56,14 +58,14 @@ class _Listing(msgspec.Struct, frozen=True):
 
 
 class ProjectFiles:
-    """Read access to the project's files. `watched` holds the state of every path that was examined."""
+    """A snapshot of the project's files: each tree is listed once. `watched` has the state of every examined path."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         self.watched: dict[str, State] = {}
-        self._digests = DigestCache()
+        self._digests = DigestCache(root)
         self._listings: dict[tuple[str, FileFilter], _Listing] = {}
-        self._texts: dict[str, str] = {}
+        self._results: dict[Hashable, Any] = {}
 
     def again(self) -> ProjectFiles:
         """Return an instance that sees the files as they are now, and repeats no work for those that are unchanged."""
@@ -71,11 +73,21 @@ class ProjectFiles:
         files._digests, files._listings = self._digests, self._listings
         return files
 
+    def once(self, key: Hashable, read: Callable[[], _Result]) -> _Result:
+        """Return what `read` returned the first time that this snapshot got the key."""
+        if key not in self._results:
+            self._results[key] = read()
+        result: _Result = self._results[key]
+        return result
+
     def select(self, path: str, selection: FileFilter) -> list[SelectedFile]:
         """List a path and the selected entries below it, sorted.
 
         Raises UnknownVersion if it does not exist, and ConfigurationError if a symlink leads out of the project.
         """
+        return self.once((path, selection), lambda: self._select(path, selection))
+
+    def _select(self, path: str, selection: FileFilter) -> list[SelectedFile]:
         place = self._real(path)
         top = SelectedFile("", place, self._watched_stat(place))
         if not stat.S_ISDIR(top.stat.st_mode):
@@ -139,10 +151,11 @@ class ProjectFiles:
 
     def text(self, path: str) -> str:
         """Read a text file, once, so that the cache key and the step see the same text. Raises UnknownVersion."""
-        if path not in self._texts:
-            content = rooted_paths.read_inside(self.root, self.behind_links(path).place, TEXT_BYTES_MAX)
-            self._texts[path] = decode_text(content)
-        return self._texts[path]
+
+        def read() -> str:
+            return decode_text(rooted_paths.read_inside(self.root, self.behind_links(path).place, TEXT_BYTES_MAX))
+
+        return self.once(path, read)
 
     def exists(self, path: str) -> bool:
         """Check for an optional input. Its later appearance invalidates cached plans."""
@@ -176,12 +189,10 @@ class ProjectFiles:
     def _real(self, path: str, *, follow: bool = False) -> str:
         """Resolve symlinks in a path's parents, and with `follow` in its last component."""
         last = "" if follow else os.path.basename(path)
+        self._watch_way(os.path.join(self.root, path[: len(path) - len(last)]), set())
         try:
             directory = rooted_paths.resolve_beneath(self.root, path[: len(path) - len(last)] or ".")
-        except FileNotFoundError as error:
-            self.watched[str(self.root / path)] = None
-            raise UnknownVersion(path) from error
-        except NotADirectoryError as error:
+        except (FileNotFoundError, NotADirectoryError) as error:
             raise UnknownVersion(path) from error
         except OSError as error:
             if error.errno == errno.EXDEV:
@@ -191,6 +202,17 @@ class ProjectFiles:
                 ) from None
             raise
         return os.path.normpath(os.path.join(os.path.relpath(directory, self.root), last))
+
+    def _watch_way(self, path: str, seen: set[str]) -> None:
+        """Watch the symlinks that an absolute path leads through, and whatever ends it early."""
+        while path not in seen and path not in (str(self.root), "/"):
+            seen.add(path)
+            status = state(path)
+            if status is None or not stat.S_ISDIR(status[2]):
+                self.watched[path] = status
+            if status is not None and stat.S_ISLNK(status[2]):
+                self._watch_way(os.path.join(os.path.realpath(os.path.dirname(path)), os.readlink(path)), seen)
+            path = os.path.dirname(path)
 
     def _watched_stat(self, place: str) -> os.stat_result:
         try:
@@ -210,15 +232,16 @@ class _CachedDigest(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DigestCache:
-    """File digests by device and inode, stored in the user's cache. A corrupt cache is ignored.
+    """A project's file digests by device and inode, stored in the user's cache. A corrupt cache is ignored.
 
     An entry is valid while size and times match. Files changed in the last two seconds are not cached, because another
     change within the same clock tick would be invisible.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, root: Path | None = None) -> None:
         place = cache_directory()
-        self._file = Path(place, "digests") if place else None
+        name = hashlib.sha256(os.fsencode(root or "")).hexdigest()[:32]
+        self._file = Path(place, "file-digests", name) if place else None
         self._known: dict[str, _CachedDigest] | None = None
         self._added: dict[str, _CachedDigest] = {}
 
@@ -244,10 +267,7 @@ class DigestCache:
         merged = {**self._read(), **self._added}
         for old in list(merged)[: max(0, len(merged) - ENTRIES_MAX)]:
             del merged[old]
-        try:
-            write_whole(self._file, msgspec.msgpack.encode(merged), mode=0o600)
-        except OSError:
-            return  # the next run reads the files again
+        save_in_cache(str(self._file), msgspec.msgpack.encode(merged))
         self._known, self._added = merged, {}
 
     def _read(self) -> dict[str, _CachedDigest]:

@@ -182,6 +182,7 @@ class Container(Step, frozen=True):
 
     content: ClassVar[str] = "container"
     layer: ClassVar[bool] = False
+    may_write_project: ClassVar[bool] = False
 
     container: str
 

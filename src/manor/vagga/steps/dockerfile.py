@@ -120,6 +120,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     content: ClassVar[str] = "path"
     content_or_mapping: ClassVar[bool] = True
     remote: ClassVar[bool] = True
+    may_write_project: ClassVar[bool] = False
     layer_format: ClassVar[int] = 1
 
     path: ProjectPath | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import stat
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +17,20 @@ from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.file_selection import FileFilter
 from manor.vagga.steps.files import InputChanged, copy_inputs
 from manor.vagga.steps.step import content_fields
+from manor.vagga.warm_start.plan_cache import state
 
 
 def select_context(
     files: ProjectFiles, directory: str, *ignore_files: str, parsed: ParsedDockerfile | None = None
 ) -> list[SelectedFile]:
     """The first of `ignore_files` that exists replaces its .dockerignore. `parsed` has it as its main context."""
+    sources = None if parsed is None else tuple(parsed.context_sources() or ".")
+    return files.once((directory, ignore_files, sources), lambda: _list_context(files, directory, ignore_files, parsed))
+
+
+def _list_context(
+    files: ProjectFiles, directory: str, ignore_files: Sequence[str], parsed: ParsedDockerfile | None
+) -> list[SelectedFile]:
     top = files.behind_links(directory)
     if top.kind != stat.S_IFDIR:
         raise ConfigurationError(f"the build context `{top.place}` is not a directory; correct `context`")
@@ -31,6 +39,8 @@ def select_context(
     if parsed is not None:
         selection = UsableFiles(selection, files.root / top.place, parsed)
     found = files.select(top.place, selection)
+    if isinstance(selection, UsableFiles):
+        files.watched |= {path: state(path) for path in selection.dropped}
     return [file for file in found if file.kind in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK)]
 
 

@@ -33,6 +33,8 @@ class InputChanged(PreparationError):
 class Copy(FileSelectingStep, frozen=True, kw_only=True):
     """Copy project files. Directories are merged, files replaced, and symlinks copied as symlinks."""
 
+    may_write_project: ClassVar[bool] = False
+
     source: InsidePath
     path: InsidePath
     owner_uid: Id = 0
@@ -129,6 +131,7 @@ class Text(Step, frozen=True):
     """Small files with the text given, mode 0644."""
 
     content: ClassVar[str] = "files"
+    may_write_project: ClassVar[bool] = False
 
     files: dict[InsidePath, str | None]
 
@@ -148,6 +151,10 @@ class _Directory(Step, frozen=True):
 
 class EnsureDir(_Directory, frozen=True):
     """Create a directory if it is missing, now and at the end of the build."""
+
+    @property
+    def may_write_project(self) -> bool:  # type: ignore[override]
+        return below_work(self.path) is not None
 
     def build(self, guest: BuildRoot) -> None:
         guest.make_directory(self.path)
@@ -218,12 +225,21 @@ def _copy_entry(found: SelectedFile, place: Path, files: ProjectFiles) -> str | 
     if place.is_dir() and not place.is_symlink():
         raise PreparationError(f"cannot copy `{found.place}`: a directory of that name is in the way")
     place.unlink(missing_ok=True)
-    if found.kind == stat.S_IFLNK:
-        target = os.readlink(files.root / found.place)
-        place.symlink_to(target)
-        return target
+    return copy_selected(found, place, files)
+
+
+def copy_selected(found: SelectedFile, place: Path, files: ProjectFiles) -> str:
+    """Create a copy of a file or symlink, and return the digest or target that was actually read."""
+    try:
+        if found.kind == stat.S_IFLNK:
+            target = os.readlink(files.root / found.place)
+            place.symlink_to(target)
+            return target
+        opened = files.open(found.place)
+    except FileNotFoundError:
+        raise InputChanged(f"`{found.place}` was deleted during the build; run it again") from None
     digest = hashlib.sha256()
-    with open(files.open(found.place), "rb", buffering=0) as source, open(place, "xb") as copy:
+    with open(opened, "rb", buffering=0) as source, open(place, "xb") as copy:
         offset = 0
         for chunk in read_chunks(source.fileno()):
             digest.update(chunk)

@@ -46,6 +46,7 @@ class Image(Step, frozen=True):
     content: ClassVar[str] = "reference"
     content_or_mapping: ClassVar[bool] = True
     remote: ClassVar[bool] = True
+    may_write_project: ClassVar[bool] = False
 
     reference: str
     architecture: Architecture | None = None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, ClassVar, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -46,6 +46,8 @@ class HealthCheckOverrides(msgspec.Struct, frozen=True, kw_only=True):
 
 class ImageConfig(Step, frozen=True, kw_only=True):
     """Programs and user names are looked up in the image. As in Docker, a new entrypoint drops the image's command."""
+
+    may_write_project: ClassVar[bool] = False
 
     path: InsidePath = IMAGE_CONFIG
     entrypoint: tuple[str, ...] | None = None

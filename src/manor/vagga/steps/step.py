@@ -47,6 +47,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     layer: ClassVar[bool] = True
     remote: ClassVar[bool] = False  # `--refresh` does it again
+    may_write_project: ClassVar[bool] = True  # later steps then read its files again
     layer_format: ClassVar[int] = 0  # increment to invalidate the step's cached layers, but not finished images
 
     def counts(self, files: ProjectFiles) -> CacheInputs:

@@ -90,14 +90,19 @@ def save(
     names = _names(root, words if exact else words[:1])
     if len(content) > PLAN_BYTES_MAX or (exact and len(words) > 1 and len(names) == 1):
         return
+    save_in_cache(f"{place}/plans/{names[-1]}", content)
+
+
+def save_in_cache(file: str, content: bytes) -> None:
+    """Write a private file to a directory of the user's cache, which keeps only its newest files."""
     from pathlib import Path
 
     from manor.kernel.files import write_whole
 
     try:
-        directory = Path(place, "plans")
+        directory = Path(file).parent
         directory.mkdir(mode=0o700, exist_ok=True)
-        write_whole(directory / names[-1], content, mode=0o600)
+        write_whole(Path(file), content, mode=0o600)
         entries = sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)
         for old in entries[:-PLANS_MAX]:
             old.unlink()
