@@ -125,6 +125,7 @@ class Worker:
                     takes_pins=True,
                     takes_whole_context=True,
                     takes_optional_command=True,
+                    takes_shared_copies=True,
                 )
             case protocol.Upload(batch):
                 self._copy.store(batch)

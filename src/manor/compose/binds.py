@@ -203,7 +203,9 @@ class Binds:
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
         rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *_NO_DESKTOP_FILES]
         rules += [f"!/{glob.escape(path)}" for path in volumes + secrets]
-        yield Tagged("Copy", {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True})
+        copy = {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True}
+        # Nodes read the files of a writable mount from the image's topmost layer.
+        yield Tagged("Copy", copy | {"shared": True} if source.kind is Kind.CONTENT else copy)
         yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
         if secrets:
             yield Tagged("Text", {f"{inside}/{path}": "" for path in secrets})

@@ -241,7 +241,8 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     native.volumes.update({options["name"]: options for options in mounted if "name" in options})
     _add_config(native, service, config | hooks | {"executable": "/"})
     container = f"{native.name}-{service.name}"
-    steps = [Tagged("Container", base), *mounts.steps]
+    shared = [step for step in mounts.steps if step.tag == "Copy" and step.value.get("shared")]
+    steps = [Tagged("Container", base), *shared, *(step for step in mounts.steps if step not in shared)]
     native.containers[container] = {"setup": steps, "auto-clean": True}
     native.labels[container] = service.name
     if base in native.containers:  # and not in the project's own vagga.yaml

@@ -93,6 +93,7 @@ class Reply(msgspec.Struct, omit_defaults=True):
     takes_pins: bool = False  # in reply to `Sync`: its vagga knows the steps' option `pins`
     takes_whole_context: bool = False  # in reply to `Sync`: it knows `Sync.modes` and `Credentials.files`
     takes_optional_command: bool = False
+    takes_shared_copies: bool = False
 
 
 Message = Poll | Sync | Upload | Build | Describe | Export

@@ -7,11 +7,14 @@ leaves out: otherwise a new checkout would give the image another name, and rest
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 from collections.abc import Iterable
 from pathlib import Path
 
 from manor.compose.yaml_output import Tagged
+from manor.delivery.source import shared_layers
+from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.inputs.path_rules import below_work
 
@@ -20,6 +23,18 @@ def mounted_paths(steps: Iterable[Tagged], root: Path) -> dict[str, Path]:
     """Map the paths in an image to the project's paths that a service's build steps copy there."""
     copies = (step.value for step in steps if step.tag == "Copy")
     return {copy["path"].lstrip("/"): root / (below_work(copy["source"]) or ".") for copy in copies}
+
+
+def mounted_layers(root: Path) -> dict[str, Path]:
+    """Return those of a service's `shared_layers` that hold mounted files. The others are its base."""
+    return {name: layer for name, layer in shared_layers(root).items() if _holds_mounts(layer)}
+
+
+def _holds_mounts(layer: Path) -> bool:
+    """The index is sorted, and such a layer has nothing but the way to them before the mounted files."""
+    with contextlib.suppress(OSError), open(layer.parent / "files", "rb") as index:
+        return any(line.endswith(f" {CONTENT_DIRECTORY[1:]}\n".encode()) for line in itertools.islice(index, 3))
+    return False
 
 
 def image_times(image_root: Path, mounted: dict[str, Path]) -> dict[bytes, int]:

@@ -124,7 +124,8 @@ class BuiltRelease:
         """Return the file times of a Compose service's image, or of a layer. Other images are delivered without."""
         root = self.root_of(image_name)
         if root is None and (layer := self.layers().get(image_name)):
-            return image_times(layer, {})
+            users = (name for name in self.mounted if (top := self.root_of(name)) and image_name in shared_layers(top))
+            return image_times(layer, self.mounted.get(next(users, ""), {}))
         if root is None or image_name not in self.mounted:
             return None
         return image_times(root, self.mounted[image_name])

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from tests.demo.docker import docker_node, run
-from tests.vagga.dockerfiles import cases
+from tests.vagga.dockerfiles import cases, generated
 from tests.vagga.dockerfiles.plain_docker import BUILD, CONFIG, SERVER, build, options, pack
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations
 
@@ -44,4 +44,6 @@ with docker_node() as node, tempfile.TemporaryDirectory() as directory:
     for name in sorted(cases.CASES, key=lambda name: bool(known[name])):
         results.update(record_case(node, Path(directory, name), name, known[name]))
         cases.RECORDING.write_text(json.dumps(results, indent=1) + "\n")
-print(f"recorded {RECORDING} and {cases.RECORDING}")
+    if sys.argv[1:] != ["missing"] or not generated.RECORDING.exists():
+        generated.record(node, Path(directory, "generated"))
+print(f"recorded {RECORDING}, {cases.RECORDING} and {generated.RECORDING}")

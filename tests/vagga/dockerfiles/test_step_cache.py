@@ -68,7 +68,7 @@ def test_a_base_image_with_the_same_layers_but_another_config_is_a_new_base(buil
 
 def test_another_user_and_command_store_neither_a_step_nor_the_base_again(build, project):
     def stored_manifests(value):
-        root = build(text=f'FROM oci:base\nCOPY one.txt /\nUSER {value}\nCMD ["{value}"]\nENTRYPOINT ["echo"]\n')
+        root = build(text=f'FROM oci:base\nADD one.txt /\nUSER {value}\nCMD ["{value}"]\nENTRYPOINT ["echo"]\n')
         config = json.loads((root.parent / "meta.json").read_text())["state"]["tools"]["image"]
         assert (config["User"], config["Entrypoint"], config["Cmd"]) == (value, ["echo"], [value])
         manifests = project.root.glob(".vagga/.cache/buildah/*/data/storage/overlay-images/*/manifest")

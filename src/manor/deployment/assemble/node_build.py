@@ -176,6 +176,8 @@ class NodeBuild:
             return _without_option(step, "architecture")
         if step.tag == "ImageConfig" and not synced.takes_optional_command:
             return _without_option(step, "optional-command")
+        if step.tag == "Copy" and not synced.takes_shared_copies:
+            return _without_option(step, "shared")
         return step
 
     def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:

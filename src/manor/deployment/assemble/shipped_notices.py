@@ -14,6 +14,7 @@ from manor.compose.git_files import tracked_files
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
 from manor.delivery.project_section import DATA, FileCounts, MountRecord
+from manor.deployment.file_times import mounted_layers
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec
@@ -75,6 +76,8 @@ def _shipped_files(release: BuiltRelease, source: Path) -> Iterator[str]:
         if root is None:
             continue
         for inside in (inside for inside in mounted if mounted[inside] == source):
-            for path in map(os.fsdecode, read_cached_hashes(root.parent / "files", os.fsencode(inside))):
+            indexes = (layer.parent / "files" for layer in (root, *mounted_layers(root).values()))
+            listed = (path for index in indexes for path in read_cached_hashes(index, os.fsencode(inside)))
+            for path in map(os.fsdecode, listed):
                 if path == inside or path.startswith(f"{inside}/"):
                     yield local + path.removeprefix(inside)

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.delivery.source import shared_layers
+from manor.deployment.file_times import mounted_layers
 from manor.deployment.release import BuiltRelease, BuiltService
 from manor.lithos.formats.container import DataVolume
 
@@ -43,7 +44,8 @@ def base_digest(root: Path) -> str:
     """
     from manor.delivery.manifest import read_cached_hashes
 
-    parts = list(shared_layers(root))
+    mounted = mounted_layers(root)
+    parts = [name for name in shared_layers(root) if name not in mounted]
     if not parts:
         files = sorted(read_cached_hashes(root.parent / "files").items())
         parts = [f"{path!r} {digest}" for path, (_, _, digest) in files if not path.startswith(_ADDED_TO_IMAGES)]

@@ -209,10 +209,15 @@ def _build_one(images: Images, name: str, how: BuildOptions, *, may_write: bool)
         def work(ask: CallParent) -> str:
             return Builder(order, ask).build()
 
+        def fetch(question: tuple[int, bool]) -> object:
+            number, is_head = question
+            step = steps[number - 1]
+            return ((step.head or step) if is_head else step).fetch(fetcher)
+
         with fetcher.held:
             fetcher.held.callback(record_pulls, store, name, fetcher.used_images)
             try:
-                directory = run_in_user_namespace(maps, work, lambda number: steps[number - 1].fetch(fetcher))
+                directory = run_in_user_namespace(maps, work, fetch)
             except WorkerFailed as error:
                 with contextlib.suppress(ManorError, OSError):  # such as a file that an earlier step was to create
                     if any(step.is_malformed(images.versions.files) for step in steps):

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import os
 import platform
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -26,6 +25,7 @@ from manor.config.errors import ManorError
 from manor.kernel import mounts
 from manor.vagga.activity import Activity
 from manor.vagga.build.cache_keys import RecipeStep, Versions, digest
+from manor.vagga.build.copied_layers import CopiedLayers
 from manor.vagga.build.user_namespace import CallParent
 from manor.vagga.errors import (
     PreparationError,
@@ -37,6 +37,7 @@ from manor.vagga.errors import (
     label_of,
 )
 from manor.vagga.image_store.build_state import BuildState
+from manor.vagga.image_store.file_index import identity_of
 from manor.vagga.image_store.layers import (
     Layer,
     Merged,
@@ -55,17 +56,19 @@ from manor.vagga.project.config import Container
 from manor.vagga.redaction import redact_data
 from manor.vagga.settings import Settings
 from manor.vagga.steps.build_root import HOST_FILES, SKELETON, BuildRoot
-from manor.vagga.steps.files import InputChanged
+from manor.vagga.steps.copy_plan import NotPlannable
+from manor.vagga.steps.files import Copy, InputChanged
 from manor.vagga.steps.image import TEMPORARY, write_pending_config
 from manor.vagga.steps.node_modules import installed_modules, link_programs
 from manor.vagga.steps.packages import finish_packages
 from manor.vagga.steps.python import installed_packages
-from manor.vagga.steps.step import Divisible, Parts, Step
+from manor.vagga.steps.step import DirectCopy, Divisible, Parts, Step
 
 FORMAT: Final = "vagga layer 2"
 INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
 ATTEMPTS: Final = 5  # per step, when its input files change while it runs
 _NEVER_LINKED: Final = ("etc/", "var/spool/")  # cron and Postfix distrust files with several hard links
+_HEAD: Final = "head"  # in place of a step's name; see `Step.head`
 LISTS: Final = "lists"  # package lists, stored with the final layer and copied beside the image
 
 
@@ -106,6 +109,7 @@ class Progress:
     reused: int = 0
     made: int = 0
     inherited: int = 0  # how many of `layers` come from `!Container`
+    shared: int = 0  # how many of `layers` precede the end of a shared `!Copy`
 
     def add(self, layers: list[Layer]) -> None:
         self.layers += layers
@@ -192,15 +196,20 @@ class Builder:
             how = "state"
         else:
             key = self._key(_layer_kind(step), counted.counts, identity)
-            force = self._order.force or (step.remote and self._order.refresh_before > 0) or self._is_doubted(step, key)
+            force = self._must_run(step, key)
             header = self._header(f"{number}/{len(self._order.container.setup)} {step.title}", step.activity)
             how = self._layer(key, header, log, force, lambda: self._make_step(key, header, log, step, number, counted))
+            if isinstance(step, Copy) and step.is_shared(counted.counts) and len(done.layers) <= INHERITED_MAX:
+                done.shared = len(done.layers)
         done.timings.append(f"{time.time() - began:9.3f} {how:6} {step.title}\n")
 
     def _header(self, step: str, activity: str) -> str:
         return f"{self._order.name} {step}" if self._label is None else str(Activity(self._label, activity))
 
-    def _is_doubted(self, step: Step, key: str) -> bool:
+    def _must_run(self, step: Step, key: str) -> bool:
+        """Return whether a step runs even if it is cached."""
+        if self._order.force or (step.remote and self._order.refresh_before > 0):
+            return True
         cached = find_step_layers(self._order.store, key) if step.remote else []
         return bool(cached) and step.may_be_outdated(self._versions.files, cached[-1].state)
 
@@ -253,10 +262,57 @@ class Builder:
             below = tuple(layer.directory.name for layer in done.layers[first:])
             return self._make(key, title, log, lambda guest, _: rest(guest), number, counted, below)
 
-        with contextlib.closing(self._guest(number, counted, log)) as guest:
-            top = make(key, step.split(guest))
-            add_pulled(top.directory, guest.pulled)
-            return top
+        before = list(done.layers), done.state, done.below
+        try:
+            with contextlib.suppress(NotPlannable):
+                if direct := step.direct_copy(self._versions.files, counted.counts):
+                    self._add_copies(direct, title, log, step, number)
+                    below = tuple(layer.directory.name for layer in done.layers[len(before[0]) :])
+                    return self._make(key, title, log, lambda guest, _: direct.rest(guest), number, counted, below)
+            done.layers, done.state, done.below = list(before[0]), *before[1:]
+            with contextlib.closing(self._guest(number, counted, log)) as guest:
+                top = make(key, step.split(guest))
+                add_pulled(top.directory, guest.pulled)
+                return top
+        except InputChanged:  # the step starts again
+            done.layers, done.state, done.below = before
+            raise
+
+    def _add_copies(self, direct: DirectCopy, title: str, log: BinaryIO, step: Step, number: int) -> None:
+        """Add the layers of a step's head, and of the files that it copies. Raises NotPlannable."""
+        order, done, files = self._order, self._done, self._versions.files
+        if (head := step.head) is not None and not done.layers:
+            counted = RecipeStep(_HEAD, head.title, head.counts(files), "")
+            key = self._key(_layer_kind(head), counted.counts, None)
+            with exclusive_lock(order.store.steps / f".{key}.lock", f"does the same step: {title}"):
+                cached = [] if self._must_run(head, key) else find_step_layers(order.store, key)
+                done.add(cached or [self._make_step(key, title, log, head, number, counted)])
+        elif head is not None or len(done.layers) < 2:  # a read-only overlay needs two
+            raise NotPlannable
+        with self._mounted([layer.diff for layer in reversed(done.layers)]):
+            plan = direct.plan(self._guest(number, None, log))
+        copied = CopiedLayers(order.store, files, order.ids, f"{order.name} {step.title}", force=order.force)
+        layers = copied.store(plan, INHERITED_MAX - 1 - len(done.layers))
+        done.layers += layers
+        done.below = digest([done.below, *(layer.identity for layer in layers)])
+
+    @contextlib.contextmanager
+    def _mounted(self, lower: list[Path], place: Path | None = None) -> Iterator[None]:
+        """Mount layers on the store's stage. Changes go to the new layer at `place`; without one, it is read-only."""
+        store = self._order.store
+        upper, work = (place / "diff", place / "work") if place else (None, None)
+        options = dict.fromkeys(["userxattr", "volatile"] if place else ["userxattr"])
+        try:
+            mounts.overlay(store.stage, lower=lower, upper=upper, work=work, options=options, beneath=store.base.parent)
+        except OSError as error:
+            if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+                raise
+            cause = f"cannot hold overlay layers ({error.strerror}), which is usual for overlayfs, NFS and FUSE"
+            raise storage_problem(store.base, cause) from None
+        try:
+            yield
+        finally:
+            mounts.unmount(store.stage, lazy=True)
 
     def _make(
         self,
@@ -275,33 +331,19 @@ class Builder:
             (place / "work").mkdir()
             (place / "nothing").mkdir()
             lower = [layer.diff for layer in reversed(done.layers)] or [place / "nothing"]
-            options = {"userxattr": None, "volatile": None}
-            try:
-                mounts.overlay(
-                    store.stage, lower=lower, upper=place / "diff", work=place / "work", options=options,
-                    beneath=store.base.parent,
-                )  # fmt: skip
-            except OSError as error:
-                if error.errno not in (errno.EINVAL, errno.EOPNOTSUPP):
+            with self._mounted(lower, place), contextlib.closing(self._guest(number, counted, log)) as guest:
+                (store.stage).chmod(0o755)
+                try:
+                    work(guest, place)
+                except ManorError as error:
+                    if self._order.shell and not isinstance(error, InputChanged) and os.isatty(0):
+                        self._report(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
+                        guest.shell()
+                    if isinstance(error, StepFailed) and (full := full_disk(place)):
+                        raise StepFailed(f"{error}; {full}") from error  # programs seldom say so clearly
                     raise
-                cause = f"cannot hold overlay layers ({error.strerror}), which is usual for overlayfs, NFS and FUSE"
-                raise storage_problem(store.base, cause) from None
-            try:
-                with contextlib.closing(self._guest(number, counted, log)) as guest:
-                    (store.stage).chmod(0o755)
-                    try:
-                        work(guest, place)
-                    except ManorError as error:
-                        if self._order.shell and not isinstance(error, InputChanged) and os.isatty(0):
-                            self._report(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
-                            guest.shell()
-                        if isinstance(error, StepFailed) and (full := full_disk(place)):
-                            raise StepFailed(f"{error}; {full}") from error  # programs seldom say so clearly
-                        raise
-                    for action in guest.at_success:
-                        action()
-            finally:
-                mounts.unmount(store.stage, lazy=True)
+                for action in guest.at_success:
+                    action()
             unchanged = guest.unchanged
             if unchanged is not None:
                 unchanged.link_into(place / "diff")
@@ -332,7 +374,7 @@ class Builder:
             for file in sorted((last.directory / LISTS).iterdir()):
                 shutil.copyfile(file, place / file.name)
         meta = ImageMeta(
-            name=order.name, identity=hashlib.sha256(text.encode()).hexdigest(), version=version,
+            name=order.name, identity=identity_of(text), version=version,
             made_from=done.made_from, ids=order.ids,
             layers=[layer.directory.name for layer in done.layers], epoch=done.state.epoch_or_default,
             started_at=self._began, seconds=time.time() - self._began, size=merged.size, files=len(merged.entries),
@@ -363,12 +405,16 @@ class Builder:
         """Return the index of the image's own files, and the shared layers that have the rest."""
         order, layers = self._order, self._done.layers
         split = self._done.inherited or len(layers)
-        own = layers[split:]
+        end = max(split, self._done.shared)
+        own = layers[end:]
         # lithos reads configs from the topmost layer. They are elsewhere if the base has a symlink at /config.
         if order.container.layered and (
             not own or any(os.path.lexists(layer.diff / "config") for layer in reversed(own))
         ):
+            # The base's layers are grouped by themselves, so that all services have the same ones.
             below = store_shared_layers(order.store, layers[:split], order.ids)
+            copied = store_shared_layers(order.store, layers[split:end], order.ids)
+            below = (*(name for name in below if name not in copied), *copied)
             return write_layer(own, below, root), below
         flatten(merged := merge(layers), root, _NEVER_LINKED)
         return merged, ()
@@ -383,7 +429,7 @@ class Builder:
             files=self._versions.files,
             log=log,
             counted=counted.counts if counted else {},
-            fetch=lambda: self._ask(number),
+            fetch=lambda: self._ask((number, counted is not None and counted.step == _HEAD)),
             image_of=lambda name: order.image_of(name).require_whole().root,
             refresh_before=order.refresh_before,
             is_empty=not self._done.layers,

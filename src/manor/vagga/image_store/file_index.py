@@ -1,9 +1,15 @@
-"""The `files` index of a layer or image: one line for each path."""
+"""The `files` index of a layer or image: one line for each path.
+
+A file that keeps the time it had in the checkout has one more nanosecond than a whole second. That time is no part of
+an identity, or each checkout would give another image. As in Docker's cache, equal content keeps its first time.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
+import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -11,6 +17,7 @@ from manor.vagga.errors import PreparationError
 
 _ESCAPED: Final = re.compile(r"[\s\\\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _NOT_NAMES: Final = frozenset({"", ".", ".."})
+_CHECKOUT_TIME: Final = re.compile(r"(?m)^(f \d+ \S+ \d+) \d+000000001 ")
 
 
 class Entry(NamedTuple):
@@ -30,6 +37,20 @@ class Entry(NamedTuple):
     def line(self, path: str) -> str:
         kind, mode, owner, size, time, content, attributes = self
         return f"{kind} {mode:04o} {owner} {size} {time} {_escaped(content)} {_escaped(attributes)} {_escaped(path)}\n"
+
+
+def checkout_time(status: os.stat_result) -> int:
+    """Return the time, in ns, with which a file of the project is stored."""
+    return max(status.st_mtime_ns // 10**9, 1) * 10**9 + 1
+
+
+def is_checkout_time(status: os.stat_result) -> bool:
+    return status.st_mtime_ns == checkout_time(status) and stat.S_ISREG(status.st_mode)
+
+
+def identity_of(index: str) -> str:
+    """Return the digest of an index, without the times of the checkout."""
+    return hashlib.sha256(_CHECKOUT_TIME.sub(r"\1 - ", index).encode()).hexdigest()
 
 
 def read_entries(file: Path) -> dict[str, Entry]:

@@ -26,7 +26,7 @@ from manor.kernel import process, rooted_paths
 from manor.kernel.files import remove_tree, write_whole
 from manor.kernel.holes import copy_content, sha256_of
 from manor.vagga.image_store.build_state import BuildState
-from manor.vagga.image_store.file_index import Entry, read_entries, unescape
+from manor.vagga.image_store.file_index import Entry, identity_of, is_checkout_time, read_entries, unescape
 from manor.vagga.image_store.sparse import stored_size
 from manor.vagga.image_store.store import LAST_USE, Image, Store, replace_link
 from manor.vagga.warm_start.runner import lock_in_use
@@ -118,7 +118,7 @@ def commit_layer(
     remove_tree(unfinished / "work")
     entries = normalize_layer(unfinished / "diff", state.epoch_or_default, known)
     text = "".join(entry.line(path) for path, entry in entries.items())
-    identity = hashlib.sha256(f"{below}\n{text}".encode()).hexdigest()
+    identity = identity_of(f"{below}\n{text}")
     # Layers with the same identity can still differ in their id maps and build state.
     handed_on = msgspec.json.encode(state, order="deterministic").decode()
     name = hashlib.sha256("\n".join((identity, *ids, handed_on, *parts)).encode()).hexdigest()[:NAME_DIGITS]
@@ -145,7 +145,7 @@ def commit_layer(
         layer = get_layer(store, name)
         assert layer is not None
     replace_link(store.steps / key, f"../.layers/{name}")
-    return replace(layer, _written=entries)
+    return layer if unfinished.exists() else replace(layer, _written=entries)  # an equal layer may have other times
 
 
 def mark_synced(layers: Iterable[Layer]) -> None:
@@ -176,7 +176,7 @@ def _normalize_entry(path: str, epoch: int) -> Entry | None:
     if kind is None:  # images have no sockets or devices
         os.unlink(path)
         return None
-    time = min(status.st_mtime_ns, epoch * 10**9)
+    time = status.st_mtime_ns if is_checkout_time(status) else min(status.st_mtime_ns, epoch * 10**9)
     if time != status.st_mtime_ns:
         os.utime(path, ns=(time, time), follow_symlinks=False)
     for name in os.listxattr(path, follow_symlinks=False):

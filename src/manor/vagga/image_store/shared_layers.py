@@ -21,7 +21,7 @@ from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.named_pipes import PIPES_FILE, change_file_type, format_pipes
 from manor.delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, SET_ID_BITS, Privileges, format_privileges
 from manor.vagga.image_store.build_state import BuildState
-from manor.vagga.image_store.file_index import Entry
+from manor.vagga.image_store.file_index import Entry, identity_of
 from manor.vagga.image_store.layers import Layer, Merged, flatten, merge
 from manor.vagga.image_store.store import SHARED_LAYER, Image, ImageMeta, Store, exclusive_lock, write_json
 from manor.vagga.warm_start.runner import lock_in_use
@@ -111,7 +111,7 @@ def _commit(store: Store, group: Sequence[Layer], ids: tuple[str, str], key: str
         merged = write_layer(group, (), place / "root")
         index = merged.text()
         meta = ImageMeta(
-            name=SHARED_LAYER, identity=hashlib.sha256(index.encode()).hexdigest(), version="", made_from={}, ids=ids,
+            name=SHARED_LAYER, identity=identity_of(index), version="", made_from={}, ids=ids,
             layers=[], epoch=0, started_at=began, seconds=time.time() - began, size=merged.size,
             files=len(merged.entries), state=BuildState(),
         )  # fmt: skip

@@ -82,6 +82,12 @@ def has_image(name: str) -> bool:
     return _docker("image", "inspect", "--format={{.Id}}", "--", name).returncode == 0
 
 
+def image_config(name: str) -> bytes | None:
+    """Return the JSON config of an image that the engine has."""
+    result = _docker("image", "inspect", "--format={{json .Config}}", "--", name)
+    return None if result.returncode else result.stdout.encode()
+
+
 def _repository(name: str) -> str:
     """Return an image's name without tag and digest, in the short form that Docker prints."""
     return short_name(re.sub(":[^/]*$", "", name.partition("@")[0]))

@@ -174,6 +174,7 @@ class ParsedDockerfile:
         self, text: str, file: str, target: str | None, args: Mapping[str, str], setting: BuildSetting | None = None
     ) -> None:
         self._file = file
+        self._text = text
         self._budget = ExpansionBudget()
         self.setting = setting or BuildSetting()
         self.problem: ConfigurationError | None = None
@@ -304,6 +305,10 @@ class ParsedDockerfile:
 
     def context_sources(self) -> list[str] | None:
         """Return the patterns of the context's paths that the needed stages read. None if that is uncertain."""
+        return self.named_sources() or None  # without any, a base image's ONBUILD may do the copying
+
+    def named_sources(self) -> list[str] | None:
+        """Return the `context_sources` that the file itself names, whatever a base image adds."""
         sources: list[str] = []
         for instruction in (instruction for number in self._needed for instruction in self._stages[number].body):
             sources += filter(None, _bind_sources(instruction.flags))
@@ -312,8 +317,23 @@ class ParsedDockerfile:
                     return None
                 sources += words[:-1]
         is_plain = not any(re.search(r"[$'\[]|\*\*", source) for source in sources)
-        is_certain = self._is_understood and is_plain
-        return sources if sources and is_certain else None  # without any, a base image's ONBUILD may do the copying
+        return sources if self._is_understood and is_plain else None
+
+    def final_instructions(self) -> list[Instruction]:
+        """Return what is written in the target's own stage. Nothing, unless it is certain what the file reads."""
+        first, *body = self._stages[max(self._needed)].body
+        is_certain = self.escape == "\\" and self.named_sources() is not None
+        return [instruction for instruction in body if instruction.line > first.line and is_certain]
+
+    def text_without(self, lines: Collection[int]) -> str:
+        """Return the file with empty lines in place of the instructions that start on these."""
+        pieces = re.split(r"(\r\n|\n|\r)", self._text)
+        is_removed = False
+        for number, index in enumerate(range(0, len(pieces), 2), start=1):
+            is_removed = number in lines if number in self.written else is_removed
+            if is_removed:
+                pieces[index] = ""
+        return "".join(pieces)
 
     def volumes(self) -> tuple[BaseImage | None, set[str]]:
         """Return the image that the result starts from, and the VOLUMEs added to it. Its variables are not known."""
@@ -550,9 +570,9 @@ def _go_duration(text: str) -> float:
 def _bind_sources(flags: str) -> Iterator[str | None]:
     for mount in (flag.partition("=")[2].replace('"', "") for flag in split(flags) if flag.startswith("--mount=")):
         options = dict(option.partition("=")[::2] for option in mount.split(","))
-        if "from" in options:  # also a cache that starts with a stage's files
+        if options.get("from"):  # also a cache that starts with a stage's files
             yield None
-        elif options.get("type", "bind") == "bind":
+        elif options.get("type") not in ("cache", "tmpfs", "secret", "ssh"):
             yield options.get("source") or options.get("src") or "."
 
 

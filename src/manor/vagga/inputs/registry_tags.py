@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import re
 import shutil
 import time
 from functools import partial
@@ -16,7 +17,7 @@ from manor.kernel.files import write_whole
 from manor.vagga.builder_choice import has_buildx
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.platforms import host_architecture
-from manor.vagga.inputs.docker_engine import has_image
+from manor.vagga.inputs.docker_engine import has_image, image_config
 from manor.vagga.inputs.downloads import Fetcher, run_host, store_login
 from manor.vagga.inputs.image_digests import PulledImage, find_pin
 from manor.vagga.inputs.image_references import without_ignored_tag
@@ -64,14 +65,39 @@ def _lookup_file(reference: str, architecture: str) -> Path | None:
     return Path(cache, "tags", hashlib.sha256(f"{reference} {architecture}".encode()).hexdigest()) if cache else None
 
 
-def _fetch_manifest(reference: str, digest: str | None) -> bytes:
+def _fetch_manifest(reference: str, digest: str | None, *options: str) -> bytes:
     reference = without_ignored_tag(f"{reference.partition('@')[0]}@{digest}" if digest else reference)
     if shutil.which("skopeo") is None:
         words = ["buildx", "imagetools", "inspect", "--raw", "--", reference.partition("//")[2]]
         return run_host("docker", words).encode()
     with store_login(reference) as variables:
-        words = [f"--command-timeout={RESPOND_WITHIN_S}s", "inspect", "--raw", reference]
+        words = [f"--command-timeout={RESPOND_WITHIN_S}s", "inspect", "--raw", *options, reference]
         return run_host("skopeo", words, variables).encode()
+
+
+def _fetch_config(reference: str, architecture: str | None) -> bytes:
+    from manor.vagga.inputs.registry_client import select_image
+
+    found = select_image(partial(_fetch_manifest, reference), architecture or host_architecture())
+    if shutil.which("skopeo") is None:  # buildx takes the digest of any blob
+        return _fetch_manifest(reference, found.config.digest)
+    return _fetch_manifest(reference, found.digest, "--config")
+
+
+def may_have_triggers(fetcher: Fetcher, reference: str, architecture: str | None, pin: PulledImage | None) -> bool:
+    """Return False only if the image that Docker will build from is known to have no ONBUILD."""
+    if pin is not None:
+        reference = f"{pin.reference}@{pin.digest}"
+    config = image_config(reference.removeprefix("docker://"))
+    if config is None and "@" in reference:
+
+        def fetch(to: Path) -> None:
+            to.write_bytes(_fetch_config(reference, architecture))
+
+        name = hashlib.sha256(f"config of {reference} {architecture}".encode()).hexdigest()
+        with contextlib.suppress(PreparationError):
+            config = fetcher.kept(f"downloads/{name}", fetch, fixed=True).read_bytes()
+    return not config or re.search(rb'(?i)"OnBuild"\s*:\s*\[\s*"', config) is not None
 
 
 def pin_for_docker(fetcher: Fetcher, reference: str, architecture: str | None) -> PulledImage | None:

@@ -1,6 +1,7 @@
 """`!Dockerfile`: build an image with Docker or rootless buildah, then import it like `!Image`.
 
-The builder is not part of the cache key, so changing it rebuilds nothing.
+The builder is not part of the cache key, so changing it rebuilds nothing. It does not get the `final_copies.py`, so an
+edit of their files needs no builder.
 
 For buildah, vagga fetches the base images itself, with the user's registry logins, and copies the context. It can
 then run in a sandbox without the user's files, which matters because its `chroot` isolation is not a security boundary.
@@ -30,6 +31,7 @@ from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import restore_holes
 from manor.vagga.image_store.oci_layout import (
     BLOBS,
+    Layout,
     gzipped_layers,
     has_triggers,
     link_as_layout,
@@ -38,10 +40,11 @@ from manor.vagga.image_store.oci_layout import (
     read_triggers,
 )
 from manor.vagga.image_store.platforms import host_architecture, without_variant
+from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.image_store.store import refuse_link
 from manor.vagga.inputs.build_credentials import BuildCredentials
 from manor.vagga.inputs.buildah_keys import KEY_FORMAT
-from manor.vagga.inputs.context_reads import ContextReads
+from manor.vagga.inputs.context_reads import ContextPaths, ContextReads
 from manor.vagga.inputs.dockerfile_progress import BuildahProgress, BuildKitProgress
 from manor.vagga.inputs.dockerfile_syntax import (
     BaseImage,
@@ -67,6 +70,7 @@ from manor.vagga.settings import Settings, expanded
 from manor.vagga.steps.build_root import CERTIFICATE_VARIABLES, EPOCH_MIN
 from manor.vagga.steps.buildah_cache import locked_cache, rebuild_key
 from manor.vagga.steps.buildah_sandbox import CA_BUNDLE, BuildahFailed, run_sandboxed
+from manor.vagga.steps.copy_plan import NotPlannable
 from manor.vagga.steps.dockerfile_context import (
     context_fields,
     copy_context,
@@ -75,9 +79,18 @@ from manor.vagga.steps.dockerfile_context import (
     select_context,
 )
 from manor.vagga.steps.files import InputChanged, copy_inputs
-from manor.vagga.steps.image import IMPORT_FORMAT, Architecture, fetch_image, import_image, note_pull, split_import
+from manor.vagga.steps.final_copies import FinalCopies, find_final_copies
+from manor.vagga.steps.image import (
+    IMPORT_FORMAT,
+    Architecture,
+    fetch_image,
+    import_image,
+    note_pull,
+    record_config,
+    split_import,
+)
 from manor.vagga.steps.search_path import PATH
-from manor.vagga.steps.step import CacheInputs, Parts, Step
+from manor.vagga.steps.step import CacheInputs, DirectCopy, Parts, Step
 
 if TYPE_CHECKING:
     from manor.vagga.image_store.build_state import BuildState
@@ -121,7 +134,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
     content_or_mapping: ClassVar[bool] = True
     remote: ClassVar[bool] = True
     may_write_project: ClassVar[bool] = False
-    layer_format: ClassVar[int] = 1
+    layer_format: ClassVar[int] = 2
 
     path: ProjectPath | None = None
     text: str | None = None
@@ -188,13 +201,16 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
     def fetch(self, fetcher: Fetcher) -> Any:
         """Return the image that Docker has built, or else the base images for buildah."""
-        files = ProjectFiles(fetcher.files.root)
+        files = fetcher.files.again()
+        if self._uses_docker(fetcher, files):
+            return self._run_docker(fetcher, files, fetcher.container)
+        return self._fetch_bases(fetcher, files)
+
+    def _uses_docker(self, fetcher: Fetcher, files: ProjectFiles) -> bool:
         obstacle = self._docker_obstacle(files)
         if obstacle and fetcher.requires_docker:
             raise obstacle
-        if not obstacle and fetcher.uses_docker:
-            return self._run_docker(fetcher, files, fetcher.container)
-        return self._fetch_bases(fetcher, files)
+        return not obstacle and fetcher.uses_docker
 
     def _docker_obstacle(self, files: ProjectFiles) -> ConfigurationError | None:
         parsed = self._parse(files)
@@ -219,18 +235,38 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         import_image(guest, self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
 
     def split(self, guest: BuildRoot) -> Parts:
-        parts, rest = split_import(self._built_image(guest), self.architecture, for_lithos=self.lithos_config)
+        image = self._built_image(guest)
+        parts, _ = split_import(image, self.architecture)
 
         def finish(root: BuildRoot) -> None:
-            rest(root)
+            self._record(read_layout(image, self.architecture).config, root)
             if DOWNLOADS in guest.state.tools:
                 root.state.tools[DOWNLOADS] = {}
 
         return parts, finish
 
+    def _record(self, config: RuntimeConfig, guest: BuildRoot) -> None:
+        record_config(Layout([], [], config), self.architecture, guest, for_lithos=self.lithos_config)
+
+    def direct_copy(self, files: ProjectFiles, counts: CacheInputs) -> DirectCopy | None:
+        parsed = self._parse(files)
+        if not (found := find_final_copies(parsed)) or self._built(parsed):
+            return None
+        copies = FinalCopies(found, self._select_context(files, parsed), counts["files"])
+        return DirectCopy(
+            plan=lambda guest: copies.plan(guest.root, guest.state.image_config.working_dir or "/"),
+            rest=lambda guest: self._record(guest.state.image_config, guest),
+        )
+
+    @property
+    def head(self) -> Step:
+        return _Head(**msgspec.structs.asdict(self))
+
     def _built_image(self, guest: BuildRoot) -> Path:
         """Return the directory of the built image, which lasts until the step ends."""
         fetched = guest.fetch()
+        if fetched is None:
+            raise NotPlannable
         if isinstance(fetched, list):
             return self._build_with_buildah(guest, fetched, guest.counted, guest.container)
         self._check_unchanged(guest, guest.counted, msgspec.json.decode(Path(fetched["inputs"]).read_bytes()))
@@ -523,6 +559,52 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             restore_modes(found, self._sample_mode(files), job / f"context{number}")
             paths[name] = os.path.normpath(f"context{number}/{found[0].place}")
         return paths
+
+
+class _Head(Dockerfile, frozen=True, kw_only=True):
+    """A Dockerfile without its final COPYs. The builder gets only the files that it names, which are its cache key."""
+
+    @property
+    def name(self) -> str:
+        return Dockerfile.__name__  # so that both share the unpacked layers
+
+    def counts(self, files: ProjectFiles) -> CacheInputs:
+        return super().counts(files) | {"dockerfile": self._text(files), "head": True}
+
+    def direct_copy(self, files: ProjectFiles, counts: CacheInputs) -> None:
+        return None
+
+    def fetch(self, fetcher: Fetcher) -> Any:
+        """Return None if a base image may have an ONBUILD, which can read any file."""
+        files = fetcher.files.again()
+        if not self._uses_docker(fetcher, files):
+            bases = self._fetch_bases(fetcher, files)
+            return None if any(has_triggers(Path(place)) for *_, place in bases) else bases
+        from manor.vagga.inputs.registry_tags import may_have_triggers
+
+        parsed = self._parse(files)
+        pins = self._docker_pins(fetcher, parsed)
+        if any(may_have_triggers(fetcher, *self._source(image), pins.get(image.name)) for image in parsed.images):
+            return None
+        return self._run_docker(fetcher, files, fetcher.container)
+
+    def _record(self, config: RuntimeConfig, guest: BuildRoot) -> None:
+        guest.state.tools["image"] = msgspec.to_builtins(config)  # its programs may be among the files to come
+
+    def _text(self, files: ProjectFiles) -> str:
+        parsed = self._whole._parse(files)
+        lines = [copy.line for copy in find_final_copies(parsed)]
+        return parsed.text_without(lines) if lines else super()._text(files)
+
+    def _select_context(self, files: ProjectFiles, parsed: ParsedDockerfile) -> list[SelectedFile]:
+        top, *context = self._whole._select_context(files, self._whole._parse(files))
+        sources = parsed.named_sources()
+        reads = ContextPaths(["."] if sources is None else sources, context)
+        return [top, *(file for file in context if file.path in reads)]
+
+    @property
+    def _whole(self) -> Dockerfile:
+        return Dockerfile(**msgspec.structs.asdict(self))
 
 
 def _completed(config: Path, final: FinalSettings, start_interval_s: float | None, translation: Translation) -> bytes:

@@ -17,8 +17,9 @@ from manor.vagga.image_store.file_index import Entry
 from manor.vagga.image_store.layers import indexed_attributes
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath, below_work, normal
+from manor.vagga.steps.copy_plan import LAYER_ENTRIES_MIN, CopyPlan, PlannedEntry
 from manor.vagga.steps.shell import Id
-from manor.vagga.steps.step import CacheInputs, FileSelectingStep, Problems, Step, content_fields
+from manor.vagga.steps.step import CacheInputs, DirectCopy, FileSelectingStep, Problems, Step, content_fields
 
 if TYPE_CHECKING:
     from manor.vagga.steps.build_root import BuildRoot
@@ -31,7 +32,10 @@ class InputChanged(PreparationError):
 
 
 class Copy(FileSelectingStep, frozen=True, kw_only=True):
-    """Copy project files. Directories are merged, files replaced, and symlinks copied as symlinks."""
+    """Copy project files. Directories are merged, files replaced, and symlinks copied as symlinks.
+
+    With `shared`, a layered image has a large tree in its shared layers, and so all that was added before it.
+    """
 
     may_write_project: ClassVar[bool] = False
 
@@ -40,6 +44,7 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
     owner_uid: Id = 0
     owner_gid: Id = 0
     preserve_permissions: bool = False
+    shared: bool = False
 
     def __problems__(self) -> Problems:
         if below_work(self.source) is None:
@@ -49,7 +54,23 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
     def counts(self, files: ProjectFiles) -> CacheInputs:
         found = self._found(files)
         contents = [None if one.kind == stat.S_IFDIR else files.content(one) for one in found]
-        return {"path": normal(self.path), "files": list(map(self._fields, found, contents))}
+        inputs = {"path": normal(self.path), "files": list(map(self._fields, found, contents))}
+        return inputs | {"shared": True} if self.is_shared(inputs) else inputs
+
+    def is_shared(self, counts: CacheInputs) -> bool:
+        return self.shared and len(counts["files"]) >= 2 * LAYER_ENTRIES_MIN
+
+    def direct_copy(self, files: ProjectFiles, counts: CacheInputs) -> DirectCopy | None:
+        def plan(guest: BuildRoot) -> CopyPlan:
+            planned = CopyPlan(guest.root)
+            parent, name = os.path.split(normal(self.path))
+            top = planned.enter(parent, (0, 0)) + name
+            for one, (path, mode, uid, gid, content) in zip(self._found(files), counts["files"], strict=True):
+                planned.add(f"{top}/{path}".rstrip("/"), PlannedEntry(one.kind, mode, (uid, gid), content or "", one))
+            return planned
+
+        is_in_image = normal(self.path) != "/" and below_work(self.path) is None
+        return DirectCopy(plan) if self.is_shared(counts) and is_in_image else None
 
     def _found(self, files: ProjectFiles) -> list[SelectedFile]:
         return files.select(below_work(self.source) or ".", self.selection)

@@ -34,6 +34,7 @@ IMPORT_FORMAT: Final = 2  # part of the cache key; increment when the same image
 PARTS_MAX: Final = 16  # an overlay takes a limited number of layers, so the lowest ones share a part
 SPLIT_LAYERS_MAX: Final = 10  # of the topmost ones, which may each become two
 EARLY_FLUSH_BYTES_MIN: Final = 64 << 20
+_DIRECTORIES_BYTES_MAX: Final = 64 << 10  # a larger layer is taken to have files
 TEMPORARY: Final = ("/tmp", "/var/tmp")
 EXPORT_LABELS: Final = frozenset({"name", "version", "identity"})  # those of `vagga _pack_image`
 
@@ -128,9 +129,18 @@ def _split_layer(layout: Layout, index: int) -> Parts:
     for task in tasks:
         task.result()
     if split is None:
-        return [], partial(_unpack_verified, layout, range(index, index + 1))
+        return [], partial(_unpack_whole, layout, index)
     inputs = {"format": IMPORT_FORMAT, "dependencies": split.digest}
     return [(inputs, partial(_unpack_members, layer, split.dependencies))], partial(_unpack_members, layer, split.rest)
+
+
+def _unpack_whole(layout: Layout, index: int, guest: BuildRoot) -> None:
+    """Mere directories, as of WORKDIR, have the time of their build. That must not give each build another image."""
+    layer, epoch = layout.layers[index], guest.state.epoch_or_default
+    _unpack_verified(layout, range(index, index + 1), guest)
+    members = archives.list_members(layer) if layer.stat().st_size <= _DIRECTORIES_BYTES_MAX else None
+    if members is not None and all(member.isdir() for member in members):
+        guest.state.epoch = epoch
 
 
 def _unpack_members(layer: Path, members: list[tarfile.TarInfo], guest: BuildRoot) -> None:

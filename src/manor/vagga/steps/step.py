@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from manor.vagga.image_store.build_state import BuildState
     from manor.vagga.inputs.downloads import Fetcher
     from manor.vagga.steps.build_root import BuildRoot
+    from manor.vagga.steps.copy_plan import CopyPlan
 
 CacheInputs: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]
@@ -40,6 +41,14 @@ class Divisible:
         for _, action in parts:
             action(guest)
         rest(guest)
+
+
+@dataclass(frozen=True)
+class DirectCopy:
+    """A step that only adds files of the project to its `head`. `plan` gets the root read-only, and `rest` follows."""
+
+    plan: Callable[[BuildRoot], CopyPlan]
+    rest: Action = lambda _: None
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -73,6 +82,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     def split(self, guest: BuildRoot) -> Parts:
         """Divide `build` into parts that are cached as layers of their own, and the rest. The root is not mounted."""
         return [], self.build
+
+    def direct_copy(self, files: ProjectFiles, counts: CacheInputs) -> DirectCopy | None:
+        """Return a quicker way to the step's result, if there is one. It and its `plan` may raise NotPlannable."""
+        return None
+
+    @property
+    def head(self) -> Step | None:
+        """What has to be built before the `direct_copy`, on an empty root. Its `split` may raise NotPlannable."""
+        return None
 
     @property
     def needs_container(self) -> str | None:
