@@ -166,6 +166,10 @@ def warn(text: str) -> None:
         print(notice(f"warning: {redact_urls(text)}"), file=sys.stderr, flush=True)
 
 
+def has_warned() -> bool:
+    return bool(_warned)
+
+
 def full_disk(place: Path) -> str:
     """Return a message with the remedy if the disk is full, else an empty string."""
     status = os.statvfs(place)

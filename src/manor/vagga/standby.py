@@ -16,6 +16,7 @@ from importlib import import_module
 from typing import Final, NoReturn
 
 from manor.kernel.startup import importing
+from manor.vagga.build_stamp import is_probably_current
 
 SHARED_MODULES: Final = (
     "calendar",
@@ -43,8 +44,11 @@ _waiting: list[subprocess.Popen[str]] = []
 def standing_by() -> Iterator[None]:
     """Start the process, and kill it after the block unless `run_in_standby` has taken it.
 
-    Call before any thread starts.
+    None starts if the images seem to be up to date. Call before any thread starts.
     """
+    if is_probably_current():
+        yield
+        return
     with importing():
         for module in SHARED_MODULES:
             import_module(module)

@@ -22,6 +22,7 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
 from manor.kernel.startup import importing
 from manor.vagga.activity import Activity
+from manor.vagga.build_stamp import describe_request, use_stamp
 from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
 from manor.vagga.errors import label_options
 from manor.vagga.standby import run_in_standby
@@ -145,7 +146,7 @@ def running_build(
 ) -> Iterator[bool]:
     """Start vagga, and wait for the images at the end of the block. Its cleanup continues in the background.
 
-    Yields False if the first image is ready at once.
+    Yields False if the first image is ready at once. vagga does not start if its stamp shows that all are.
     """
     containers = [image for image in dict.fromkeys(images) if "/" not in image]
     if not containers:
@@ -153,6 +154,12 @@ def running_build(
         return
     output = BuildOutput(display, LAST_LINES, labels.values())
     arguments = [*command, *label_options(labels), *containers]
+    request = describe_request(arguments)
+    if use_stamp(directory, request):
+        yield False
+        _show_ready(display, output)
+        return
+    arguments.insert(arguments.index("_build") + 1, f"--stamp={request}")
     process = run_in_standby(directory, arguments) or subprocess.Popen(
         [_vagga(), *arguments], cwd=directory, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
         stderr=subprocess.PIPE, text=True, errors="replace",
@@ -175,6 +182,10 @@ def running_build(
             relaying.join()
             raise DeployFailed("\n    ".join(["the build failed:", *output.last_lines]))
     output.is_built = True
+    _show_ready(display, output)
+
+
+def _show_ready(display: Display, output: BuildOutput) -> None:
     builders = output.builders
     if output.last_lines or not isinstance(display, QuietDisplay):
         show_row(display, "build", f"ready, built with {' and '.join(sorted(builders))}" if builders else "ready")

@@ -198,7 +198,10 @@ def _choose_pins(compiled: Compilation, tags: CurrentTags, review: Review) -> Im
 def _write_containers(compiled: Compilation) -> None:
     if compiled.pins is not None and not compiled.options.no_build:
         compiled.pins.apply()
-    write_whole(compiled.vagga_file, dump({"containers": compiled.native.containers}).encode(), mode=0o600)
+    text = dump({"containers": compiled.native.containers}).encode()
+    file = compiled.vagga_file
+    if file.is_symlink() or not file.is_file() or file.read_bytes() != text:  # a new file would void vagga's stamp
+        write_whole(file, text, mode=0o600)
 
 
 def _add_image_volumes(compiled: Compilation) -> ExpectedVolumes:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -13,8 +15,13 @@ from manor.vagga.id_ranges import Maps, maps_for
 from manor.vagga.image_store.location import find_store
 from manor.vagga.image_store.store import SHORT, Image, Store
 from manor.vagga.inputs.file_digests import ProjectFiles
+from manor.vagga.project.config import build_order
 from manor.vagga.project.loader import Project
+from manor.vagga.warm_start.plan_cache import state
 from manor.vagga.warm_start.runner import lock_in_use
+
+if TYPE_CHECKING:
+    from manor.vagga.warm_start.plan_cache import State
 
 
 class Images:
@@ -117,6 +124,21 @@ class Images:
         if image is None:  # an input changed during the build
             image = self.current(name)
         return image
+
+
+def examine_inputs(project: Project, found: Mapping[str, Image], *, with_layers: bool) -> dict[str, State] | None:
+    """Look images up again, and return the paths that this has examined. None unless it finds the same ones."""
+    images = Images(project, with_layers=with_layers)
+    store = images.store
+    needed = build_order(list(found), project.containers)
+    if any(map(images.needs_build, needed)):
+        return None
+    if any(not image == images.find(name) == store.current(name) for name, image in found.items()):
+        return None
+    # The store is searched by names, each of which is an entry of one of these directories.
+    searched = (project.root, store.versions, store.roots, store.layers, *(store.links / name for name in found))
+    searched += tuple(images.must_find(name).directory for name in needed)
+    return project.watched | images.versions.files.watched | {str(path): state(str(path)) for path in searched}
 
 
 def _without_layers(project: Project) -> Project:

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn
 
+from manor.config.errors import ManorError
 from manor.vagga.builder_choice import LOCAL_BUILDERS, add_builder_option, requested_builder
 from manor.vagga.errors import (
     PreparationError,
     UsageError,
+    has_warned,
     use_labels,
 )
 from manor.vagga.session import Session
 
 if TYPE_CHECKING:
     from manor.vagga.image_store.store import Image
+    from manor.vagga.warm_start.plan_cache import State
 
 
 class Options(argparse.ArgumentParser):
@@ -81,11 +85,12 @@ def _build_options(options: Options) -> None:
     )
     add_builder_option(options, LOCAL_BUILDERS)
     options.add_argument("--label", action="append", default=[], help=argparse.SUPPRESS)
+    options.add_argument("--stamp", help=argparse.SUPPRESS)
     options.add_argument("names", nargs="+", metavar="NAME", help="the containers to build")
 
 
 def _build(session: Session, chosen: argparse.Namespace) -> int:
-    from manor.vagga.build.image_lookup import Images
+    from manor.vagga.build.image_lookup import Images, examine_inputs
 
     use_labels(dict(label.partition("=")[::2] for label in chosen.label))
     images = Images(session.project, with_layers=chosen.layered)
@@ -111,8 +116,16 @@ def _build(session: Session, chosen: argparse.Namespace) -> int:
         shell=chosen.shell_on_failure,
         builder=requested_builder(chosen.builder),
     )
-    build(images, chosen.names, how, on_ready=lambda image: print(image.directory.name, flush=True))
+    built = build(images, chosen.names, how, on_ready=lambda image: print(image.directory.name, flush=True))
     images.versions.files.save()
+    if chosen.stamp and not how.is_needed_anyway and not has_warned():  # the next call would warn again
+        from manor.vagga.build_stamp import write_stamp
+
+        def look_up() -> Mapping[str, State] | None:
+            return examine_inputs(Session(session.flags).project, built, with_layers=chosen.layered)
+
+        with contextlib.suppress(ManorError, OSError):  # the project has changed, which the next call will see
+            write_stamp(session.project.root, chosen.stamp, look_up)
     return 0
 
 
