@@ -1,7 +1,9 @@
 """Select a build context by `.dockerignore`.
 
 Unlike in .gitignore, patterns are anchored at the context's root. The last pattern that matches a path or one of its
-parents decides, and `!` includes again, also below an excluded directory.
+parents decides, and `!` includes again, also below an excluded directory. A match of a parent counts only if it has
+changed that parent's verdict, as in `MatchesUsingParentResults` of moby/patternmatcher: after `**/*.log`, a `!src` that
+was not needed brings no logs back.
 """
 
 from __future__ import annotations
@@ -56,16 +58,20 @@ class DockerIgnore:
         return (has_exception and "/.vagga/" not in f"/{path}/") or self.takes(path, is_directory=True)
 
     def _positions_in(self, directory: str) -> _Positions:
-        """A pattern that has matched completely stays so, and covers everything below."""
+        """A complete match that decides stays complete, and covers everything below."""
         if directory not in self._positions:
             parent, _, name = directory.rpartition("/")
             reached = set()
-            for index, at in self._positions_in(parent):
-                parts = self._patterns[index].parts
+            is_taken = True
+            for index, at in sorted(self._positions_in(parent)):
+                includes, parts = self._patterns[index]
+                is_last = at >= len(parts) - 1
                 if at == len(parts) or parts[at] == "**":
                     reached.add((index, at))
-                elif fnmatch.fnmatchcase(name, parts[at]):
+                elif fnmatch.fnmatchcase(name, parts[at]) and not (is_last and includes == is_taken):
                     reached.add((index, at + 1))
+                if (index, len(parts)) in reached:
+                    is_taken = includes
             self._positions[directory] = self._skip_stars(reached)
         return self._positions[directory]
 
