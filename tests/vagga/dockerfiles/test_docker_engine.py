@@ -2,7 +2,9 @@
 
 import json
 import os
+import shutil
 import subprocess
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,6 +12,7 @@ import pytest
 from manor.vagga.inputs.build_credentials import VARIABLE
 from tests.compose.stand_in_images import files_layer
 from tests.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
+from tests.vagga.dockerfiles.cases import docker_archive
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project
 from tests.vagga.moving_registry import moving_registry
@@ -82,6 +85,63 @@ def test_another_builder_keeps_an_image_that_is_up_to_date(build):
     step = '!Dockerfile { context: app, text: "FROM scratch\\nCOPY one.txt /" }'
     assert "building with docker" in build(step)
     assert build(step, "--builder=buildah") == ""
+
+
+def test_final_copies_need_the_engine_only_above_scratch_or_a_base_with_onbuild(build, project):
+    write_layout(project.root / "triggers", [busybox_layer()], OnBuild=["COPY one.txt /"])
+    subprocess.run(["docker", "load", "-i", docker_archive(project.root, "triggers")], env=project.environ, check=True)
+    for base, copy in (("base", "one.txt"), ("scratch", "one.txt"), ("triggers", "two.txt")):
+        step = f"!Dockerfile {json.dumps({'context': 'app', 'text': f'FROM {base}{chr(10)}COPY {copy} /'})}"
+        build(step)
+        project.write("app/one.txt", base)
+        assert ("building with docker" in build(step)) == (base != "base")
+        assert (project.image("c") / "one.txt").read_text() == base
+
+
+@pytest.mark.parametrize("has_skopeo", [True, False])
+def test_the_config_of_a_base_that_the_engine_lacks_comes_from_its_registry(build, project, node, has_skopeo):
+    if not has_skopeo:
+        hide = f'mount --bind /dev/null {shutil.which("skopeo")} && exec "$@"'
+        project.before = ["unshare", "--mount", "sh", "-c", hide, "sh"]
+    with moving_registry(project.home) as registry, forwarded(node, "-R", f"{registry.address}:{registry.address}"):
+        wait_until(
+            lambda: registry.address in run(node, "ss -ltn"), "the forwarded port", within_s=60, tolerate=NODE_ERRORS
+        )
+        registry.push("17")
+        step = f'!Dockerfile {{ context: app, text: "FROM {registry.image}\\nCOPY one.txt /" }}'
+        build(step, "--builder=docker")
+        project.write("app/one.txt", "edited")
+        assert "building with docker" not in build(step, "--builder=docker")
+    assert [(project.image("c") / name).read_text() for name in ("version", "one.txt")] == ["17", "edited"]
+
+
+def test_the_classic_store_pushes_only_new_layers_if_it_reaches_the_client(request, build, project, node):
+    if request.node.callspec.params["engine"] != "classic":
+        pytest.skip("the containerd store exports only new layers by itself")
+    calls = project.home / "calls"
+    program = shutil.which("docker", path=project.environ["PATH"])
+    project.write(f"{project.home}/bin/docker", f'#!/bin/sh\necho $1 >> {calls}\nexec {program} "$@"', mode=0o755)
+    project.environ["PATH"] = f"{project.home}/bin:{project.environ['PATH']}"
+    (cache := project.home / "cache").mkdir()
+    project.settings = f"{{ cache-dir: {cache} }}"
+
+    def export(version):
+        """Return the command that has exported the image, and the blobs that are new."""
+        calls.write_text("")
+        record = next(cache.glob("docker-exports/*/pushed.json"), None)
+        before = json.loads(record.read_text()) if record else {}
+        build(f'!Dockerfile {{ context: app, text: "FROM base\\nRUN echo {version} > /version" }}')
+        assert (project.image("c") / "version").read_text() == f"{version}\n"
+        assert (project.image("c") / "bin/busybox").is_file()
+        after = [json.loads(file.read_text()) for file in cache.glob("docker-exports/*/pushed.json")]
+        return {"save", "push"} & set(calls.read_text().split()), sum(len(one.keys() - before) for one in after)
+
+    assert [export(1), export(2)] == [({"save"}, 0)] * 2
+    project.network = os.open(f"/proc/{node.record.running[node.names[0]].pid}/ns/net", os.O_RDONLY)
+    request.addfinalizer(partial(os.close, project.network))
+    assert [export(3), export(4)] == [({"push"}, 4), ({"push"}, 2)]
+    listed = subprocess.run(["docker", "images"], env=project.environ, capture_output=True, text=True).stdout
+    assert "manor-build" not in listed
 
 
 def test_files_of_equal_name_size_and_time_in_two_directories_are_kept_apart(build, project):

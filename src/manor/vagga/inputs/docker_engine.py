@@ -14,12 +14,14 @@ import tarfile
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, Final
 
 import msgspec
 
 from manor.config.program_errors import without_middle
+from manor.kernel.files import remove_tree
 from manor.kernel.holes import write_sparse
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
@@ -28,6 +30,7 @@ from manor.vagga.image_store.oci_layout import BLOBS
 from manor.vagga.image_store.platforms import host_architecture, without_variant
 from manor.vagga.inputs.image_digests import DIGEST_FILE
 from manor.vagga.inputs.image_references import short_name
+from manor.vagga.inputs.push_receiver import PushReceiver
 from manor.vagga.redaction import Redactor
 from manor.vagga.warm_start.plan_cache import cache_directory
 
@@ -37,6 +40,7 @@ SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
 _API_WITH_SAVE_PLATFORM: Final = (1, 48)  # Docker 28
 _SLOW_EXPORT_S: Final = 1.0
+_PROBE_WITHIN_S: Final = 10.0
 _ADD_STEP: Final = re.compile(r"(?m)^#\d+ \[[^]\n]*\] (?:ONBUILD )?(ADD .*)")
 
 OnAdd = Callable[[str], None]  # gets each ADD that BuildKit reports, also from a base image's ONBUILD
@@ -151,18 +155,55 @@ def tagged_build(
 ) -> Iterator[str]:
     """Run `docker buildx build`, export the image, and yield the tag that it has in the engine until the block ends.
 
-    The engine sends all layers, but those that `layout` has are not hashed and written again.
+    An engine that reaches our loopback pushes only the layers that `layout` lacks. Any other one saves them all, and so
+    does a first build: it may be the only one, as in CI, and a push would compress the whole image.
     """
-    tag = f"manor-build:{secrets.token_hex(8)}"
-    _build(["--load", f"--tag={tag}", *arguments], secret_values, on_add, rewrite)
+    tags = [f"manor-build:{secrets.token_hex(8)}"]
+    with contextlib.ExitStack() as held:
+        if layout is None or not layout.known:
+            _build(["--load", f"--tag={tags[0]}", *arguments], secret_values, on_add, rewrite)
+            held.callback(_docker, "image", "rm", *tags)
+            _export(tags[0], to, layout=layout)
+            yield tags[0]
+            return
+        receiver, id_file = PushReceiver(layout, to), to.with_name("image-id")
+        tags.append(receiver.tag)
+        options = ["--load", *(f"--tag={tag}" for tag in tags), f"--iidfile={id_file}"]
+        with receiver.serving(), ThreadPoolExecutor() as pool:
+            # Another machine's loopback may have something else on this port, which must not get the image.
+            probe = pool.submit(_docker, "pull", "--quiet", receiver.tag, timeout_s=_PROBE_WITHIN_S)
+            _build([*options, *arguments], secret_values, on_add, rewrite)
+            held.callback(_docker, "image", "rm", *tags)
+            is_pushed = probe.exception() is None and receiver.is_reached and _push(receiver, id_file, to, layout)
+        if not is_pushed:
+            remove_tree(to)
+            began = time.monotonic()
+            _export(tags[0], to, layout=layout)
+            if (seconds := time.monotonic() - began) >= _SLOW_EXPORT_S:
+                _suggest_faster_builder(seconds)
+        yield tags[0]
+
+
+def _push(receiver: PushReceiver, id_file: Path, to: Path, layout: KeptLayout) -> bool:
+    """Get a built image as `read_saved_image` would. Returns False if a part of it has not arrived."""
+
+    def blob(digest: str) -> Path:
+        name = digest.removeprefix("sha256:")
+        if not re.fullmatch("[0-9a-f]{64}", name) or not ((to / name).exists() or layout.link_known(name, to)):
+            raise FileNotFoundError(name)
+        return to / name
+
+    to.mkdir()
+    if _docker("push", "--quiet", receiver.tag).returncode:
+        return False
     try:
-        began = time.monotonic()
-        _export(tag, to, layout=layout)
-        if (seconds := time.monotonic() - began) >= _SLOW_EXPORT_S:
-            _suggest_faster_builder(seconds)
-        yield tag
-    finally:
-        _docker("image", "rm", tag)
+        config = blob(id_file.read_text().strip())
+        layers = list(map(blob, msgspec.json.decode(config.read_bytes())["rootfs"]["diff_ids"] or ()))
+    except (FileNotFoundError, LookupError):
+        return False
+    _keep_only(to, config, layers, layout)
+    receiver.remember()
+    return True
 
 
 def _suggest_faster_builder(seconds: float) -> None:
@@ -172,7 +213,7 @@ def _suggest_faster_builder(seconds: float) -> None:
     with contextlib.suppress(OSError):  # it exists
         Path(cache, "classic-store-noticed").touch(exist_ok=False)
         warn(
-            f"Docker's classic image store exports the whole image after each build, which took {seconds:.1f} s;"
+            f"Docker cannot push to this computer's loopback, so it exported the whole image in {seconds:.1f} s;"
             " use `--builder buildah`, or Docker's containerd store: https://docs.docker.com/engine/storage/containerd/"
         )
 
@@ -255,6 +296,11 @@ def read_saved_image(stream: IO[bytes], to: Path, layout: KeptLayout | None = No
     if any(links.get(name, name) not in digests for name in image.layers or ()):
         raise IncompleteImage("`docker save` left out a layer that another image shares, so skopeo is needed")
     config, *layers = (to / digests[links.get(name, name)] for name in (image.config, *(image.layers or ())))
+    _keep_only(to, config, layers, layout)
+
+
+def _keep_only(to: Path, config: Path, layers: Sequence[Path], layout: KeptLayout | None) -> None:
+    """Make a directory the image of these blobs, and keep them in `layout`."""
     for unused in set(to.iterdir()) - {config, *layers}:
         unused.unlink()
     write_manifest(to, config, layers)
@@ -286,10 +332,11 @@ def _is_gzipped(blob: Path) -> bool:
         return file.read(len(GZIP_MAGIC)) == GZIP_MAGIC
 
 
-def _docker(*words: str) -> subprocess.CompletedProcess[str]:
+def _docker(*words: str, timeout_s: float | None = None) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["docker", *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
-    )
+        ["docker", *words], stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False,
+        timeout=timeout_s,
+    )  # fmt: skip
 
 
 def _last_line(text: str) -> str:
