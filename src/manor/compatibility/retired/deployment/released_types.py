@@ -38,6 +38,7 @@ class Release:
     orphans: Sequence[str] = ()
     _sources: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
+    replaces: Sequence[str] | None = field(default=None, kw_only=True)
 
     compose = property(lambda self: self.explain)
     node_build = property(lambda self: forms.as_node_build(self.deliver_images))
