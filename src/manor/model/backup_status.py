@@ -13,6 +13,7 @@ from manor.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, R
 LATE_AFTER_MS: Final = 6 * 3_600_000
 _MISSED_TURNS: Final = 3
 _SHORTEST_INTERVAL_S: Final = 300
+INCREMENT_OVERDUE_MS: Final = _MISSED_TURNS * 1000 * _SHORTEST_INTERVAL_S
 UNSAFE: Final = "unsafe"  # the method of a backup that has read the files of a database while they could change
 
 FailureCause = Literal[

@@ -10,10 +10,9 @@ from manor.backup.continuous.model import Listing
 from manor.backup.history import format_time
 from manor.backup.model import BackupSnapshot
 from manor.backup.sets import FILES
+from manor.model.backup_status import INCREMENT_OVERDUE_MS
 
 _NEGLIGIBLE_MS: Final = 2000
-# A volume whose last increment is older has probably not changed since, so giving up rows would gain nothing.
-_FEW_TURNS_MS: Final = 15 * 60_000
 
 
 def describe_shortfalls(
@@ -55,7 +54,8 @@ def describe_shortfalls(
 
 def _can_return_to(moment: int, database: BackupSnapshot, listing: Listing) -> bool:
     """Return whether `--at` with an earlier moment gives the same content of a database, less a few rows."""
-    if moment // 1000 == database.time // 1000 or database.time - moment > _FEW_TURNS_MS:
+    # A volume whose last increment is older has probably not changed since, so giving up rows would gain nothing.
+    if moment // 1000 == database.time // 1000 or database.time - moment > INCREMENT_OVERDUE_MS:
         return False
     beginnings = moments.beginnings(listing.of_volume(database.volume))
     return any(other.generation == database.generation and other.time <= moment for other in beginnings)

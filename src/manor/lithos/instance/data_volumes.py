@@ -29,9 +29,7 @@ def prepare_volume(instance: Instance, planned: PlannedVolume, seed: int | None,
     """Create a `!Volume` and its subpath as its options say. Raises OSError."""
     options, place = planned.volume, planned.host
     assert isinstance(options, DataVolume) and place is not None
-    is_new = not os.path.exists(place.path)
-    if not options.ship:
-        ensure_volume(place, seed, first_id, must_exist=planned.must_exist)
+    is_new = not options.ship and ensure_volume(place, seed, first_id, must_exist=planned.must_exist)
     if not (options.subpath or options.owned):
         return
     with closing_fd(os.open(place.path, os.O_PATH)) as top, closing_fd(_open_subpath(top, options.subpath)) as mounted:
@@ -86,8 +84,11 @@ def seeding_directory(place: HostPath) -> Path:
     return Path(place.base, ".seeding", hashlib.blake2b(os.fsencode(place.beneath), digest_size=12).hexdigest())
 
 
-def ensure_volume(place: HostPath, seed: int | None, first_id: int, *, must_exist: bool = False) -> None:
-    """Create a missing volume unless it `must_exist`, and fill an empty one from `seed`. Raises OSError."""
+def ensure_volume(place: HostPath, seed: int | None, first_id: int, *, must_exist: bool = False) -> bool:
+    """Create a missing volume unless it `must_exist`, and fill an empty one from `seed`.
+
+    Returns whether it is new. Raises OSError.
+    """
     base, volume = Path(place.base), Path(place.path)
     scratch = seeding_directory(place)
     make_volumes_dir(base)
@@ -111,6 +112,7 @@ def ensure_volume(place: HostPath, seed: int | None, first_id: int, *, must_exis
             volume.mkdir()
             volume.chmod(0o755)
             sync_directory(volume.parent)
+    return is_new
 
 
 def _is_empty(directory: Path | int) -> bool:
