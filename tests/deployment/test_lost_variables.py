@@ -1,6 +1,7 @@
 """What a release took from an env file or the shell, the next deployment needs too."""
 
 import os
+import re
 from pathlib import Path
 
 import msgspec
@@ -37,11 +38,12 @@ def prepare(tmp_path_factory, monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
     def prepare(keys, files, running=None, *, top="", is_down=False):
-        """`files` may have `shell`, with assignments, and `--env-file`, with paths."""
+        """`files` may have `shell`, with assignments, and `--env-file` and `-f`, with paths."""
         directory = tmp_path_factory.mktemp("checkout")
         monkeypatch.chdir(directory)
         files = dict(files)
         given = list(map(Path, files.pop("--env-file", "").split()))
+        named = list(map(Path, files.pop("-f", "").split()))
         shell = dict(word.split("=") for word in files.pop("shell", "").split())
         files |= {
             "compose.yaml": f"name: shop\nservices:\n  web: {{build: ., {keys}}}\n{top}",
@@ -59,7 +61,7 @@ def prepare(tmp_path_factory, monkeypatch):
         with monkeypatch.context() as patch:
             for name, value in shell.items():
                 patch.setenv(name, value)
-            source = load_compose(DeployOptions(env_file=given))
+            source = load_compose(DeployOptions(env_file=given, file=named))
         version = None if is_down else "v1"
         compiled = prepare_build(cluster, source, fetch_role(cluster, "shop"), version, Review(cluster.say))
         release = with_lost_variables(release_with(compiled.native.spec.document), compiled.project, compiled.facts)
@@ -172,3 +174,48 @@ def test_without_a_record_the_fingerprints_tell(prepare, keys, before, after, la
     assert [hazard.partition(",")[0] for hazard in hazards] == [f"this deployment lacks {lacking}"] * bool(lacking)
     repeated = prepare(keys, before, running)
     assert not repeated.hazards and not repeated.has_new_needs
+
+
+CLOSED = "services: {web: {ports: !reset []}}"
+OPEN = "ports: ['5432:5432']"
+ALONE = "name: shop\nservices: {web: {build: .}}"
+MERGED = {"prod.yaml": CLOSED, "-f": "compose.yaml prod.yaml"}
+BOTH = {"a.yaml": CLOSED, "b.yaml": CLOSED}
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "cause"),
+    [
+        (MERGED, {"prod.yaml": CLOSED}, "read prod.yaml, "),
+        (MERGED, {"compose.override.yaml": CLOSED}, "bring back prod.yaml, "),
+        (MERGED, MERGED | {"dev.yaml": "services: {}", "-f": "compose.yaml dev.yaml"}, "read prod.yaml, "),
+        ({"prod.yaml": ALONE, "-f": "prod.yaml"}, {"prod.yaml": ALONE}, "read prod.yaml, "),
+        (BOTH | {"-f": "compose.yaml a.yaml b.yaml"}, BOTH | {"-f": "compose.yaml b.yaml a.yaml"}, "another order"),
+    ],
+)
+def test_a_compose_file_that_is_left_out_is_a_hazard_until_its_remedy_is_followed(prepare, before, after, cause):
+    running = prepare(OPEN, before)
+    (hazard,) = prepare(OPEN, after, running).hazards
+    assert cause in hazard
+    named = re.search("deploy with `(.*)`", hazard)[1].replace("-f ", "")
+    repeated = prepare(OPEN, before | {"-f": named}, running)
+    assert (repeated.hazards, repeated.has_new_needs) == ((), False)
+    assert repeated.spec.role == running.spec.role
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (MERGED, {"live.yaml": CLOSED, "-f": "compose.yaml live.yaml"}),
+        (MERGED, {"prod.yaml": CLOSED, ".env": "COMPOSE_FILE=compose.yaml:prod.yaml"}),
+        ({"docker-compose.yml": ALONE, "-f": "docker-compose.yml"}, {}),
+        ({"../1.yaml": CLOSED, "-f": "compose.yaml ../1.yaml"}, {"../2.yaml": CLOSED, "-f": "compose.yaml ../2.yaml"}),
+    ],
+)
+def test_a_compose_file_that_is_renamed_or_temporary_is_no_hazard(prepare, before, after):
+    assert not prepare(OPEN, after, prepare(OPEN, before)).hazards
+
+
+def test_settings_that_move_to_a_second_file_are_recorded_although_nothing_changes(prepare):
+    moved = prepare(OPEN, MERGED, prepare("", {}))
+    assert moved.has_new_needs and not moved.hazards

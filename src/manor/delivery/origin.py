@@ -36,6 +36,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         holds_connections: its manor makes connections wait during a pause, so this release gets that by default.
         root_commit: the first commit, which identifies a repository without a remote.
         compose_file: the name of the first one, which tells apart the projects of one directory.
+        merged_files: the Compose files after the first, in order and relative to the project.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
         variables: where those of a Compose project came from. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
@@ -54,6 +55,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     holds_connections: bool = False
     root_commit: str | None = None
     compose_file: str | None = None
+    merged_files: list[str] = []
     env_files: list[str] | None = None
     variables: list[VariableSource] | None = None
     guarantees: str | None = None

@@ -69,6 +69,7 @@ export type ActionResult = {
   has_room?: boolean
   hazards?: Array<string>
   running?: string
+  overtaken_by?: string
 }
 
 export type Allowances = {
@@ -604,6 +605,7 @@ export type Origin = {
   holds_connections?: boolean
   root_commit?: string | null
   compose_file?: string | null
+  merged_files?: Array<string>
   env_files?: Array<string> | null
   variables?: Array<VariableSource> | null
   guarantees?: string | null

@@ -85,6 +85,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     name = scope.variables["COMPOSE_PROJECT_NAME"] = _project_name(selection.name, documents, scope, start)
     data = loader.merged(documents, scope, tuple(files))
     project = Project(name, scope.directory, start.file, data, scope.variables, scope.env_files, usage=scope.usage)
+    project = replace(project, merged_files=tuple(files[1:]))
 
     profiles = {*(selection.profiles or map(str.strip, (scope.use("COMPOSE_PROFILES") or "").split(",")))}
     services = project.data.setdefault("services", UserMap())

@@ -82,6 +82,7 @@ class Project(msgspec.Struct, frozen=True, dict=True):
     env_files: list[Path] = msgspec.field(default_factory=list)  # all that were read
     inactive: Data = msgspec.field(default_factory=dict)  # the services of other profiles, unresolved
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)
+    merged_files: tuple[Path, ...] = ()  # those after the first, in order
 
     @cached_property
     def spec(self) -> ProjectSpec:

@@ -24,7 +24,6 @@ from manor.compose.current_tags import CurrentTags
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
-from manor.config.errors import visible
 from manor.delivery.progress import Display
 from manor.deployment.assemble import compose_checks
 from manor.deployment.assemble.architectures import describe_restriction
@@ -46,6 +45,7 @@ from manor.deployment.assemble.from_images import attach_images
 from manor.deployment.assemble.image_files import read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
 from manor.deployment.assemble.image_volumes import find_image_volumes
+from manor.deployment.assemble.lost_files import compose_files, find_lost_files
 from manor.deployment.assemble.lost_variables import (
     find_lost_variables,
     guess_lost_variables,
@@ -99,7 +99,8 @@ class ComposeProject(Struct, frozen=True):
         project = compiled.project
         options = compiled.options
         found = fetch_provenance(connection, project.directory, self.names, options.env_file or ())
-        origin = replace(found.origin, compose_file=visible(Path(project.file).name), variables=record_sources(project))
+        first, *merged = compose_files(project)
+        origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
         return replace(
             found,
             origin=origin,
@@ -279,11 +280,13 @@ def _build_pinned(compiled: Compilation, builder: _Builder, review: Review) -> B
 
 
 def with_lost_variables(release: BuiltRelease, project: Project, facts: ClusterFacts) -> BuiltRelease:
-    """Note the variables that only the last release had. The plan makes them hazards if the release changes."""
+    """Note the variables and Compose files that only the last release had: hazards, if the release changes."""
     origin = facts.last.origin
+    lost = [] if origin is None else find_lost_files(origin, project)
     if origin is None or origin.variables is None:
         guessed = guess_lost_variables(project, facts.last.encrypted or {}, facts.stored.encryptor)
-        return dataclasses.replace(release, hazards=tuple(guessed))
-    lost = find_lost_variables(origin.variables, project)
-    has_new_needs = not lost and is_outdated(origin.variables, project)
+        return dataclasses.replace(release, hazards=(*lost, *guessed))
+    lost += find_lost_variables(origin.variables, project)
+    has_more_files = len(project.merged_files) > len(origin.merged_files)
+    has_new_needs = not lost and (has_more_files or is_outdated(origin.variables, project))
     return dataclasses.replace(release, hazards=tuple(lost), has_new_needs=has_new_needs)
