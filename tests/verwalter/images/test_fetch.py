@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -35,7 +36,7 @@ def test_a_failure_is_retried_and_reported_until_the_fetch_ends(monkeypatch, tro
     parts: Any = SimpleNamespace(report_change=lambda: None, missing=list)
     parts.receiver = parts
     here = fetch.Fetcher(node, parts, parts, parts)
-    parts.begin, parts.commit = lambda *_: {"state": "wanted"}, lambda *image: committed.append(image)
+    parts.begin, parts.commit = AsyncMock(return_value={"state": "wanted"}), lambda *image: committed.append(image)
 
     async def ask(*_: Any) -> bytes:
         return b"manifest"

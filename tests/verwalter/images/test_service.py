@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.delivery.manifest import build
 from manor.delivery.receiver import Place, Receiver
 from manor.kernel import mounts
 from manor.trust.keys import generate_key
@@ -94,7 +95,15 @@ def fill(directory):
         (directory / ".filler").write_bytes(b"x" * (11 << 20))
 
 
-@pytest.mark.parametrize("lacking", ["space", "all space", "inodes", "room in the report"])
+def begin_delivery(cluster, root, size):
+    """Offer an image with a file of this size. The node needs twice that to accept it."""
+    root.mkdir()
+    (root / "file").write_bytes(b"x" * size)
+    offer = {"sandbox": "site", "name": root.name, "manifest": build(root)[0].text.decode()}
+    return cluster.ask("alpha", "delivery/begin", offer)
+
+
+@pytest.mark.parametrize("lacking", ["space", "all space", "inodes", "room in the report", "room for an image"])
 def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lacking):
     cluster, node = Cluster(tmp_path, ["alpha"]), Node(tmp_path)
     images, listed = with_lithos(cluster, clean_above=85), tmp_path / "alpha/var/used-images/site.txt"
@@ -106,6 +115,8 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
     def deliver(name, *below):
         (root := tmp_path / "built" / name).mkdir(parents=True, exist_ok=True)
         (root / "name").write_text(name)
+        if name == "code.3":
+            (root / "large").write_text("3" * (3 << 20))
         (root / LAYER_FILE).write_bytes(bytes(LayerFile(below)))
         node.deliver(root, name)
 
@@ -132,9 +143,12 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
         assert "app.3" in listed.read_text() and "code.3" in stored()
         cleaned = (listed.parent / ".cleaned").stat().st_mtime
         if lacking == "space":
-            (images / ".filler").write_bytes(b"x" * (9 << 20))
+            (images / ".filler").write_bytes(b"x" * (6 << 20))
         if lacking == "all space":
             fill(images)
+        if lacking == "room for an image":
+            assert begin_delivery(cluster, tmp_path / "built/large", 4 << 20)[0] == 200
+            assert begin_delivery(cluster, tmp_path / "built/too-large", 11 << 20)[0] == 507
         for number in range({"room in the report": 500, "inodes": os.statvfs(images).f_favail - 100}.get(lacking, 0)):
             (images / f"{'.' * (lacking == 'inodes')}filler{number}").mkdir()
         wait_until(

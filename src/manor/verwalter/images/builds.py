@@ -144,7 +144,7 @@ class BuildApi:
         """
         receiver, text = self._store.receiver, await session.export(protocol.Export(name))
         manifest = await in_delivery_thread(parse, text)
-        begun = msgspec.convert(await in_delivery_thread(receiver.begin, sandbox, name, text), BegunDelivery)
+        begun = msgspec.convert(await self._store.begin(sandbox, name, text), BegunDelivery)
         if begun.state != "have":
             image, batches = (sandbox, name, manifest.id), BatchQueue(wanted_ranges(manifest, begun))
             while batch := batches.take():

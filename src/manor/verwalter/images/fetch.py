@@ -68,7 +68,7 @@ class Fetcher:
                         manifest = await self._client.request(source, "GET", f"manifest/{id}")
                         holders.add(source)
                     if begun is None:
-                        begun, has_begun = await in_delivery_thread(receiver.begin, sandbox, name, manifest), True
+                        begun, has_begun = await self._store.begin(sandbox, name, manifest), True
                     if was_refused:  # an error from a later step stays, because `begin` does not detect its cause
                         was_refused = False
                         errors.set("delivery", None, image)

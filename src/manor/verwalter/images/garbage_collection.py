@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -77,12 +78,27 @@ class GarbageCollector:
         self._directory = options.storage_dir / "used-images"
         self._has_new_garbage = False
         self._under_pressure: set[str] = set()  # sandboxes
+        self._refused_until = float("-inf")  # monotonic; until then, a refused delivery counts as pressure
+        self._listing = threading.Lock()
+        self._collecting = asyncio.Lock()
+
+    async def make_room(self) -> None:
+        """Collect at once, because an image does not fit. Any sandbox may have garbage on the same disk."""
+        now = time.monotonic()
+        self._has_new_garbage |= now >= self._refused_until  # a daily collection leaves the unused objects
+        self._refused_until = now + UNDER_PRESSURE_EVERY_S
+        await asyncio.to_thread(self.write_used_images)
+        await self.collect_if_due()
 
     def write_used_images(self) -> None:
         """Write each sandbox's list of images in use.
 
         An image is in use if the schedule names it or it was delivered recently.
         """
+        with self._listing:
+            self._write_lists()
+
+    def _write_lists(self) -> None:
         scheduled, sandboxes = self._store.scheduled, self._store.sandboxes
         if not scheduled:
             return
@@ -98,10 +114,12 @@ class GarbageCollector:
                 self._has_new_garbage |= bool(listed and listed - used)
 
     def _lacks_room(self, place: Place) -> bool:
-        """Return whether space is short on the disk or in the node's report.
+        """Return whether space is short for a delivery, on the disk or in the node's report.
 
         The scheduler does not learn of images beyond the report's limit.
         """
+        if time.monotonic() < self._refused_until:
+            return True
         if _percent_used(place.image_dir) > self._options.settings.delivery.clean_above:
             return True
         return len(list(image_directories(place.image_dir, place.levels))) > IMAGES_MAX // 2
@@ -126,6 +144,10 @@ class GarbageCollector:
 
     async def collect_if_due(self) -> None:
         """Delete unused images and the remains of failed deliveries, but only under a stable schedule."""
+        async with self._collecting:
+            await self._collect_if_due()
+
+    async def _collect_if_due(self) -> None:
         stamp = self._directory / CLEANED
         if not self._store.sandboxes or self._options.dry_run:
             return

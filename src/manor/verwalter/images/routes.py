@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ConfigError, ManorError
@@ -86,7 +87,8 @@ class DeliveryApi:
 
     async def _begin(self, request: Request) -> Any:
         sandbox, name, text = _string_fields(request, "sandbox", "name", "manifest")
-        return await _in_thread(self._store.receiver.begin, sandbox, name, text.encode("ascii", errors="replace"))
+        with _as_http_problems():
+            return await self._store.begin(sandbox, name, text.encode("ascii", errors="replace"))
 
     async def _upload(self, request: Request) -> Any:
         sandbox, name, id = (request.parameters[key] for key in ("sandbox", "name", "id"))
@@ -321,8 +323,14 @@ def _string_fields(request: Request, *names: str) -> list[str]:
 
 async def _in_thread(function: Callable[..., T], *arguments: Any) -> T:
     """Call a blocking function, and translate its errors to HTTP statuses."""
-    try:
+    with _as_http_problems():
         return await in_delivery_thread(function, *arguments)
+
+
+@contextlib.contextmanager
+def _as_http_problems() -> Iterator[None]:
+    try:
+        yield
     except BadObjects as error:
         raise HttpProblem(422, str(error), code="wrong-objects", details={"objects": error.names}) from error
     except NotBegun as error:

@@ -49,6 +49,7 @@ class ImageService:
         self._api = DeliveryApi(node, reports, client, store, fetcher)
         self._catch_up = CatchUp(node, reports, client, store, fetcher)
         self._collector = GarbageCollector(node, store, deployer, options)
+        store.make_room = self._collector.make_room
         self._rsync = RsyncDaemon(node, store, options)
         files = RequestFiles(options.settings.ingress.plan_path(options.storage_dir))
         self.assets = AssetKeeper(files.assets, node, client, store)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from manor.config.errors import ManorError
+from manor.delivery.errors import NoSpace
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place, Receiver
 from manor.delivery.releases import Releases
@@ -43,6 +46,15 @@ class ImageStore:
         self.scheduled: Mapping[str, list[str]] = {}  # sandbox -> image names
         self.changed = asyncio.Event()  # the schedule, or the images: one that has arrived may lack layers
         self.read_releases: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # into the scheduler's input
+        self.make_room: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)  # by deleting unused images
+
+    async def begin(self, sandbox: str, name: str, manifest: bytes) -> dict[str, Any]:
+        """Start a delivery like `Receiver.begin`, and delete unused images if this one does not fit."""
+        with contextlib.suppress(NoSpace):
+            return await in_delivery_thread(self.receiver.begin, sandbox, name, manifest)
+        with contextlib.suppress(ManorError, OSError):  # the periodic collection reports its own failures
+            await self.make_room()
+        return await in_delivery_thread(self.receiver.begin, sandbox, name, manifest)
 
     @property
     def sandboxes(self) -> Mapping[str, Place]:
