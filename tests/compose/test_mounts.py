@@ -267,6 +267,23 @@ def test_a_host_path_that_the_sandbox_offers_stays_one(project):
     assert isinstance(project(services, own_sandbox=True).config("a").volumes["/b"], Persistent)  # an older node
 
 
+@pytest.mark.parametrize("allowed", ["/srv/shop/disk", "/srv/shop"])
+def test_a_host_path_that_is_allowed_later_names_both_ways_out_of_its_volume(project, allowed):
+    services = {"a": ["/srv/shop/disk:/a"]}
+    deployed = after(project(services))
+    (name,) = deployed["volumes"]
+    assert project(services, **deployed).warnings == ""
+    deployed |= {"own_sandbox": True, "allowances": Allowances(writable_paths=(allowed,))}
+    later = project(services, **deployed)
+    assert later.config("a").volumes["/a"].name == name
+    assert f"stays on the volume `{name}`" in later.warnings and f"`manor volumes remove shop/{name}`" in later.warnings
+
+    kept = project(services, extension=later.warnings.partition("`x-manor: ")[2].rstrip("`"), **deployed)
+    assert (kept.config("a").volumes["/a"].name, kept.warnings) == (name, "")
+    removed = project(services, **deployed | {"volumes": [], "mounted_volumes": []})
+    assert (removed.config("a").volumes["/a"].path, removed.warnings) == ("/srv/shop/disk", "")
+
+
 @pytest.mark.parametrize(
     ("dockerfile", "is_dropped"),
     [

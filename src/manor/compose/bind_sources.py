@@ -210,6 +210,13 @@ class BindSources:
             return not self.is_declared(source) and not self._history.knows(source.volume)
         return all(record.path != source.key for record in self._target.mounts)
 
+    def hides_host_path(self, source: Source) -> bool:
+        """Return whether a path that the sandbox offers is a volume only because it has become one earlier."""
+        owner = self.owner(source)
+        if owner.kind is not Kind.DATA or self.is_declared(owner) or source.path.is_relative_to(self._root):
+            return False
+        return self._history.exists(owner.volume) and self._is_offered(source.path)
+
     def is_no_longer_shipped(self, source: Source) -> bool:
         """Return whether this checkout has no files for a volume that was written to, which then stays as it is."""
         if source.kind is not Kind.SHIPPED or not self._history.exists(source.volume):
@@ -366,10 +373,15 @@ class BindSources:
             return DATA
         return DATA if is_written and self.sign_of_data(path) else FILES
 
+    def _is_offered(self, path: Path) -> bool:
+        """Return whether the project's own sandbox is known to mount this path of the nodes."""
+        allowed = self._target.allowances
+        needed = Allowances(readonly_paths=(str(path),))
+        return self._target.own_sandbox and allowed is not None and allowed.covers(needed)
+
     def _must_be_on_host(self, path: Path, key: str) -> bool:
         """Return whether a path must stay a host path: the sandbox mounts it, or it is a file or a system path."""
-        allowed = self._target.allowances
-        if self._target.own_sandbox and (allowed is None or allowed.covers(Allowances(readonly_paths=(str(path),)))):
+        if self._is_offered(path) or (self._target.own_sandbox and self._target.allowances is None):
             return True
         if any(path.is_relative_to(tree) or Path(tree).is_relative_to(path) for tree in _SYSTEM_TREES):
             return True

@@ -116,6 +116,8 @@ class Binds:
         shown = shown_path(source.path)
         if owner.kind is Kind.DATA and owner.volume not in (service.target.volumes or ()):
             self._explain_new_data(key, source, owner)
+        elif self._sources.hides_host_path(source):
+            self._explain_hidden_host_path(key, source, owner)
         elif (file := self._sources.unshipped_file(source)) is not None:
             cause = f"{shown} is kept in the volume `{owner.volume}`, so local files such as {shown_path(file)}"
             remedy = f"write {setting_for(FILES, source)} to ship them, or {setting_for(DATA, owner)} if that is right"
@@ -140,6 +142,15 @@ class Binds:
             cause = f", because {sign}"
             remedy += f"; to ship its files instead, write {setting_for(FILES, source)}"
         self._service.warn(key, f"{shown_path(source.path)} is treated as data{cause}: {fate}; {remedy}")
+
+    def _explain_hidden_host_path(self, key: KeyPath, source: Source, owner: Source) -> None:
+        volume = f"{self._service.project.name}/{owner.volume}"
+        problem = f"the sandbox allows {source.path}, but the service stays on the volume `{owner.volume}` and its data"
+        switch = (
+            f"to use the node's directory, run `manor down` and `manor volumes save --archive {volume}`,"
+            f" unpack the archive in {owner.path} on the node, run `manor volumes remove {volume}`, and deploy"
+        )
+        self._service.warn(key, f"{problem}; {switch}; to keep the volume, write {setting_for(DATA, owner)}")
 
     @staticmethod
     def _is_apart(source: Source) -> bool:
