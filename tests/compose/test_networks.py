@@ -89,3 +89,33 @@ def test_host_gateway_names_the_command_that_opens_its_ports(directory):
     assert "`manor sandbox allow shop --host-port PORT`" in Compiled(directory, text % "").warnings
     assert "`manor sandbox allow shop --host-port 25 --host-port 5432`" in Compiled(directory, text % used).warnings
     assert Compiled(directory, text % used, allowances=Allowances(host_ports=(25, 5432))).warnings == ""
+
+
+NODES = {"node_addresses": ["10.0.0.1", "node1", "db"]}
+WITH_SETTINGS = "services: {app: {image: x, ports: ['8080:80'], %s}, db: {image: x}}"
+
+
+@pytest.mark.parametrize(
+    ("settings", "port"),
+    [
+        ("environment: {API: 'http://10.0.0.1:9000/'}", "9000"),
+        ("environment: {DB_HOST: node1, DB_PORT: 9000}", "9000"),
+        ("command: [serve, '--cache=10.0.0.1:9000']", "9000"),
+        ("extra_hosts: ['old:10.0.0.1'], environment: {API: 'old:9000'}", "9000"),
+        ("environment: {URL: 'postgres://me:secret@10.0.0.1/shop'}", "PORT"),
+        ("environment: {PGHOST: 10.0.0.1}", "PORT"),
+    ],
+)
+def test_a_nodes_own_address_names_the_command_that_opens_its_port(directory, settings, port):
+    text = WITH_SETTINGS % settings
+    (warning,) = Compiled(directory, text, **NODES).warnings.splitlines()
+    assert warning.endswith(f"`manor sandbox allow shop --host-port {port}`")
+    assert Compiled(directory, text, allowances=Allowances(host_ports=(9000,)), **NODES).warnings == ""
+
+
+@pytest.mark.parametrize(
+    "value", ["10.0.0.1", "http://10.0.0.1/", "https://node1:443", "http://10.0.0.1:8080", "10.0.0.11:1", "db:5432"]
+)
+def test_an_open_port_another_host_or_the_projects_public_address_gets_no_warning(directory, value):
+    text = WITH_SETTINGS % f"environment: {{PUBLIC_HOST: '{value}'}}"
+    assert Compiled(directory, text, **NODES).warnings == ""

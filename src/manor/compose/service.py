@@ -33,6 +33,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     mounted_volumes: Collection[str] = ()  # by the running release
     mounts: Sequence[MountRecord] = ()  # earlier decisions; of two for one volume, the later counts
     kept_hostnames: Mapping[str, str] = {}  # by service, from before host names were set
+    node_addresses: Collection[str] = ()  # and names
     check_routes: RouteCheck | None = None  # None: only conflicts within the project are found
     empty_mounts: Mapping[str, Collection[str]] = {}  # of each service that runs
     run_id: str = "once"  # new for each command that builds, for `build.no_cache`

@@ -75,6 +75,7 @@ class StoredFacts(Struct, frozen=True, kw_only=True):
     volumes: list[str] | None = None
     mounts: list[MountRecord] = []
     kept_hostnames: dict[str, str] = {}
+    node_addresses: list[str] = []  # and names
     current: dict[str, Any] = {}  # the release that runs
 
 
@@ -156,9 +157,16 @@ def fetch_facts(connection: Connection, source: ComposeSource, present: RoleInfo
         volumes=sorted({*pins, *present.volumes}),
         mounts=known_mounts(pins, running, removed),
         kept_hostnames=find_kept_hostnames(connection, name, source.project.spec, present, running),
+        node_addresses=_node_addresses(nodes),
         current=base.release,
     )
     return ClusterFacts(stored, running, running or removed, node_architectures(nodes))
+
+
+def _node_addresses(nodes: Mapping[str, NodeInfo]) -> list[str]:
+    """Return the nodes' names and addresses, except those by which a container means itself."""
+    hosts = {*nodes, *(node.address for node in nodes.values() if node.address)}
+    return sorted(host for host in hosts if host != "localhost" and not host.startswith("127."))
 
 
 def recall_facts(source: ComposeSource) -> ClusterFacts:
@@ -196,6 +204,7 @@ def compile_source(
         mounted_volumes=running.named_volumes | running.shipped_volumes,
         mounts=stored.mounts,
         kept_hostnames=stored.kept_hostnames,
+        node_addresses=stored.node_addresses,
         check_routes=check_routes,
         empty_mounts={name: daemon.empty_mounts for name, daemon in running.daemons.items()},
         run_id=str(time.time_ns()),
