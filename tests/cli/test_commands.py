@@ -278,6 +278,28 @@ def test_config_prints_the_resolved_project(manor, monkeypatch):
     assert Path("list").read_text() == "web:2\n"
 
 
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "privileged: true",
+        "gpus: all",
+        "volumes: ['/var/run/docker.sock:/var/run/docker.sock']",
+        "x-manor: {routes: [{domain: a.test, port: 80, scheme: HTTPS}]}",
+        "no_such_key: 1",
+    ],
+)
+def test_a_quiet_config_refuses_what_a_deployment_refuses(manor, keys):
+    Path("compose.yaml").write_text(f"name: shop\nservices: {{web: {{image: web, {keys}}}}}")
+    status, refusal = manor("config -q")
+    assert status == 1 and "compose.yaml:2:" in refusal
+    assert manor("deploy --show") == (1, refusal.replace("manor config", "manor deploy"))
+
+
+def test_a_quiet_config_leaves_the_sandbox_to_the_cluster(manor):
+    Path("compose.yaml").write_text("name: shop\nservices: {web: {image: web, mem_limit: 64g, volumes: ['/etc/a:/a']}}")
+    assert manor("config -q") == (0, "")
+
+
 def test_bash_completes_commands_and_their_options(manor):
     complete = 'COMP_WORDS=(manor "$@"); COMP_CWORD=$#; _manor; echo "${COMPREPLY[@]}"'
     script = f"{manor('completion bash')[1]}\n{complete}"

@@ -19,7 +19,7 @@ from manor.compose.parser.model import Diagnostics, Project
 def _arguments(parser: Parser) -> None:
     add = parser.add_mutually_exclusive_group().add_argument
     add("--format", choices=("yaml", "json"), default="yaml", help="output format (default: yaml)")
-    add("-q", "--quiet", action="store_true", help="only check the files")
+    add("-q", "--quiet", action="store_true", help="only check the files, as `manor deploy` does without a cluster")
     for listing in ("services", "volumes", "networks", "profiles", "images"):
         add(f"--{listing}", dest="listing", action="store_const", const=listing, help=f"print only the {listing}")
     add("--routes", action="store_true", help="print only the domains and paths, also those of Traefik's labels")
@@ -50,6 +50,15 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     return sorted(lines)
 
 
+def _check(project: Project, diagnostics: Diagnostics) -> None:
+    from manor.compose.images import project_root
+    from manor.deployment.assemble.compilation import ComposeSource, check_offline
+    from manor.deployment.findings import Review
+    from manor.deployment.options import DeployOptions
+
+    check_offline(ComposeSource(DeployOptions(), project, diagnostics, project_root(project)), Review(print))
+
+
 def _run(context: Context) -> None:
     options = context.options
     diagnostics = Diagnostics()
@@ -62,12 +71,13 @@ def _run(context: Context) -> None:
     if options.listing == "profiles":
         selection = replace(selection, profiles=["*"])
     project = load_project(Path.cwd(), os.environ, selection, diagnostics)
+    if options.quiet:
+        _check(project, diagnostics)
+        return
     routes = _list_routes(project, diagnostics) if options.routes and not diagnostics.errors else []
     for warning in sorted(diagnostics.warnings, key=lambda problem: problem.at):
         print(warning, file=sys.stderr)
     diagnostics.raise_errors()
-    if options.quiet:
-        return
     text = format_config(project)
     document = json.loads(text)
     as_json = options.json or options.format == "json"

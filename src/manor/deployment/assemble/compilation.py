@@ -238,6 +238,13 @@ def show_source(source: ComposeSource, what: str, cluster: str, review: Review) 
     return "\n".join(f"--- # {name}\n{text}" for name, text in files.items())
 
 
+def check_offline(source: ComposeSource, review: Review) -> None:
+    """Raise what a deployment refuses in the files alone. Only the cluster can tell what its sandbox allows by now."""
+    facts = recall_facts(source)
+    unknown_sandbox = replace(facts.stored, own_sandbox=True, allowances=None)
+    compile_source(source, replace(facts, stored=unknown_sandbox), review)
+
+
 def _file_warnings(source: ComposeSource) -> list[Finding]:
     warnings = sorted(source.diagnostics.warnings, key=lambda problem: problem.at)
     return [Finding(Severity.DIAGNOSTIC, str(warning)) for warning in warnings]
