@@ -140,7 +140,9 @@ def test_a_written_file_that_a_checkout_lacks_does_not_become_a_directory(projec
     ("options", "remedy"),
     [
         ("{type: none, o: bind, device: /mnt/media}", "manor sandbox allow shop --write-path /mnt/media`"),
-        ("{type: nfs, device: ':/export'}", "manor volumes load shop/data .* --write-path PATH`"),
+        ("{type: nfs, device: ':/export'}", "cannot write to NFS .* load shop/data .* --read-path PATH`"),
+        ("{type: cifs, device: //nas/media}", "cannot write to NFS or CIFS"),
+        ("{type: ext4, device: /dev/sdb}", "manor volumes load shop/data .* --write-path PATH`"),
         ("{type: tmpfs, device: tmpfs}", "the service's `tmpfs`"),
     ],
 )

@@ -6,7 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from manor.provision import requirements
+from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
+from manor.model.allowances import Allowances
+from manor.provision import requirements, sandboxes
 from manor.provision.errors import SetupFailed
 
 pytestmark = pytest.mark.system
@@ -145,3 +147,21 @@ def test_an_sshd_without_forwarding_is_refused_if_the_login_uses_it(tmp_path, se
     assert Server(tmp_path, condition + "true").warnings() == []
     with pytest.raises(SetupFailed, match="AllowTcpForwarding local"):
         Server(tmp_path, condition + r"""'echo \"sshd'""").warnings()
+
+
+def test_a_path_without_id_mapping_is_allowed_only_for_reading(tmp_path, monkeypatch):
+    """ramfs stands in for NFS and CIFS."""
+    (tmp_path / "default.yaml").write_text(DEFAULT_SANDBOX_TEXT)
+    mounted = "mkdir -p -m 700 /var/lib/shop; mkdir -p /var/lib/shop/nfs /var/lib/shop/disk /etc/lithos"
+    mounted += "; mount -t ramfs none /var/lib/shop/nfs; cp default.yaml /etc/lithos/default-sandbox.yaml"
+    server = Server(tmp_path, f"{mounted}; echo root:x:0:0::/:/bin/sh > /etc/passwd")
+    cluster = Mock(file=Mock(etc=None, hosts=[server]), remote=lambda _: server)
+    written = []
+    monkeypatch.setattr(sandboxes, "_write", lambda *arguments: written.append(arguments[-1]))
+
+    with pytest.raises(SetupFailed, match=r"cannot write to /var/lib/shop/nfs \(ramfs\).*--read-path"):
+        sandboxes.allow(cluster, "shop", Allowances(writable_paths=("/var/lib/shop/disk", "/var/lib/shop/nfs")), print)
+    assert not written
+    remedy = Allowances(readonly_paths=("/var/lib/shop/nfs",), writable_paths=("/var/lib/shop/disk",))
+    sandboxes.allow(cluster, "shop", remedy, print)
+    assert sandboxes.parse_sandbox(written[0], "shop.yaml").allowances.covers(remedy)

@@ -23,6 +23,7 @@ from manor.compose.yaml_output import given
 
 CPU_TARGET: Final = 0.7  # of an instance's CPU limit, or of one core
 UP_TIMEOUT_S: Final = 120
+_NETWORK_FILESYSTEMS: Final = ("nfs", "nfs4", "cifs", "smb3")  # none has id-mapped mounts
 
 
 def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
@@ -124,11 +125,15 @@ def _instead_of_driver(project: Project, key: str) -> str:
         return "remove this volume, and list its mount point in the service's `tmpfs`"
     path = shlex.quote(volume.bind_path) if volume.bind_path.startswith("/") else "PATH"
     load = f"manor volumes load {project.name}/{volume_name(project, key)} DIRECTORY"
-    allow = f"manor sandbox allow {project.name} --write-path {path}"
-    return (
-        f"remove `driver` and `driver_opts`, deploy, and fill the volume with `{load}`;"
-        f" or, for storage on the nodes, run `{allow}` and replace the volume with that path"
-    )
+    to_volume = f"remove `driver` and `driver_opts`, deploy, and fill the volume with `{load}`"
+    allow = f"manor sandbox allow {project.name}"
+    if volume.driver_opts.get("type") in _NETWORK_FILESYSTEMS:
+        return (
+            f"a project cannot write to NFS or CIFS, so {to_volume}; or, to only read the share, mount it on every"
+            f" node, run `{allow} --read-path PATH`, and replace the volume with that path and `:ro`"
+        )
+    on_node = f"run `{allow} --write-path {path}` and replace the volume with that path"
+    return f"{to_volume}; or, for a local disk of the nodes, {on_node}"
 
 
 def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) -> Data:

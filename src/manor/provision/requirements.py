@@ -125,6 +125,12 @@ def refuse_unmet(found: Iterable[Unmet], display: Display, *, runs_compose: bool
     refuse_if(problems)
 
 
+def without_id_mapping(remote: Remote, paths: Iterable[str]) -> list[str]:
+    """Return those of a node's paths that a sandbox with `own-ids` cannot write to, each with its filesystem's type."""
+    output = remote.run(shell_script("id_mapping_of_paths"), _TRY_ID_MAPPING, *paths)
+    return re.findall("(?m)^without_id_mapping=(.+)", output)
+
+
 def _probe(remote: Remote) -> _Machine:
     output = remote.run(shell_script("requirements"), _TRY_ID_MAPPING, *_DATA_DIRECTORIES)
     fields = {}

@@ -14,6 +14,7 @@ from manor.model.allowances import Allowances, format_memory, format_ports
 from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import in_parallel
+from manor.provision.requirements import without_id_mapping
 from manor.provision.revocation import Revocation, is_equivalent, narrow
 from manor.provision.sandbox_text import parse_sandbox, with_options
 from manor.shell import shell_script
@@ -24,7 +25,7 @@ _DEFAULT: Final = "/etc/lithos/default-sandbox.yaml"
 def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], None]) -> None:
     """Widen a role's sandbox on every node.
 
-    Nothing changes unless all can be read and have the host paths. Raises ManorError.
+    Nothing changes unless all can be read and can mount the host paths. Raises ManorError.
     """
     file = _editable_file(cluster, role)
     paths = [word for path in needed.readonly_paths for word in ("r", path)]
@@ -34,7 +35,10 @@ def allow(cluster: Cluster, role: str, needed: Allowances, say: Callable[[str], 
 
     def plan(host: Host) -> tuple[Host, str | None]:
         text, place = cluster.remote(host).run(shell_script("sandbox_read"), role, *paths), f"{host.login}:{file}"
-        warnings.update(_useless_grants(parse_sandbox(text, place), needed))
+        sandbox = parse_sandbox(text, place)
+        if sandbox.own_ids and needed.writable_paths:
+            _require_writable(cluster, host, needed.writable_paths)
+        warnings.update(_useless_grants(sandbox, needed))
         widened = widen(text, place, needed)
         return host, None if widened == text else widened
 
@@ -95,6 +99,13 @@ def _write(cluster: Cluster, login: str, role: str, text: str | None) -> None:
         content = text.encode()
         cluster.remote(login).run(shell_script("sandbox_write"), role, str(len(content)), data=content)
     made(subject, f"the sandbox of {role} on {login} is changed")
+
+
+def _require_writable(cluster: Cluster, host: Host, paths: tuple[str, ...]) -> None:
+    if refused := without_id_mapping(cluster.remote(host), paths):
+        problem = f"a project cannot write to {refused[0]}, because that filesystem has no id-mapped mounts"
+        remedy = "use a directory on ext4, XFS or Btrfs, or allow it with --read-path and mount it with `:ro`"
+        raise SetupFailed(f"{host.login}: {problem}; {remedy}")
 
 
 def _useless_grants(sandbox: SandboxConfig, needed: Allowances) -> list[str]:

@@ -8,6 +8,7 @@ has() { command -v "$1" >/dev/null; }
 try_id_mapping=$1; shift
 
 . ./apt_locks.sh
+. ./id_mapping.sh
 manor="$(dpkg-query -W -f '${db:Status-Status}' manor)"
 [ ! -e /etc/manor/cluster.key ] || echo is_node=true
 if [ "$manor" != installed ]; then
@@ -57,6 +58,5 @@ for path; do
     echo "$path"
 done | uniq | while read -r path; do
     df -Pk "$path" | awk 'NR == 2 { print "free_mib=" int($4 / 1024) }'  # Rust's df has no -m
-    python3 -ISc "$try_id_mapping" "$path"
-    [ $? != 3 ] || echo "without_id_mapping=$path ($(findmnt -no FSTYPE -T "$path" | tail -n 1))"
+    report_id_mapping "$try_id_mapping" "$path"
 done
