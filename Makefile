@@ -161,7 +161,7 @@ CLIENT = cli client model deployment provision compose packaging http trust conf
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
-	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/shell scripts .ci packaging)
+	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/shell src/manor/databases scripts .ci packaging)
 	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/container/init.c
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \

@@ -13,11 +13,11 @@ import pytest
 
 from manor.backup import on_node, restore, stored, take
 from manor.backup.content_check import check_staged, require_used
-from manor.backup.databases import find_servers
 from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import CheckUsed
 from manor.config.errors import ManorError
+from manor.databases.survey import find_servers
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
 from manor.volume_operations.usage import check_mounted
@@ -37,6 +37,8 @@ from tests.waiting import wait_until
 def create(file):
     file.parent.mkdir(parents=True, exist_ok=True)
     file.touch()
+    if file.suffix == ".rdb":
+        file.write_bytes(b"REDIS0011")
     if file.suffix == ".db":
         with contextlib.closing(sqlite3.connect(file)) as database:
             database.execute("create table if not exists t (n)")

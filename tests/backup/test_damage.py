@@ -7,9 +7,10 @@ import sqlite3
 
 import pytest
 
-from manor.backup import damage, data_checks, drill, restore, take
+from manor.backup import damage, drill, restore, take
 from manor.backup.restic import RepositoryDamaged, classify
 from manor.config.errors import ManorError
+from manor.databases.sqlite import check_sqlite_files
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from tests.backup.test_dumps import MARIADB, MONGO, MYSQL, POSTGRES, PSQL, Database
@@ -79,11 +80,11 @@ def test_sqlite_is_checked_with_its_log(tmp_path):
         volume = shutil.copytree(tmp_path / "live", tmp_path / "copy")
     (volume / "app.db").chmod(0o600)
     overwrite(volume / "app.db", 4096)  # the log has a later version of this page
-    assert data_checks.check_sqlite_files(volume) == ["SQLite's integrity check passed"]
+    assert check_sqlite_files(volume) == ["SQLite's integrity check passed"]
     assert (volume / "app.db").stat().st_mode & 0o777 == 0o600
     overwrite(tmp_path / "live/app.db", 4096)
     with pytest.raises(ManorError, match=r"integrity check failed on 'app\.db'"):
-        data_checks.check_sqlite_files(tmp_path / "live")
+        check_sqlite_files(tmp_path / "live")
 
 
 def assert_drill_finds_corruption(database, check, file, offset):

@@ -11,7 +11,7 @@ import pytest
 
 from manor.backup.dump_coverage import has_tables, require_tables
 from manor.backup.model import BackupFailed, Target
-from manor.backup.sqlite_load import load_into_empty
+from manor.databases.sqlite import load_into_empty
 from manor.model.schedule_parts import Schedule
 from manor.shell import shell_script
 from manor.volumes.capture import CaptureFailed, capture

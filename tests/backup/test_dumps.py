@@ -1,6 +1,5 @@
 """Dumps are taken in real containers, and fed to a copy of their service on a scratch volume."""
 
-import dataclasses
 import gzip
 import os
 import subprocess
@@ -11,15 +10,16 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.backup import data_checks, databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
+from manor.backup import databases, deferred, dumps, isolated, on_node, paused_copy, restore, stored, take
 from manor.backup.inside import containers_using
-from manor.backup.load_errors import first_error
+from manor.backup.loader import first_error
 from manor.backup.model import BackupFailed, DumpDeferred, ServiceNotDeployed
 from manor.backup.protocol import BackUp
+from manor.databases import postgres
+from manor.databases.dump_check import DumpCheck
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.disk.volume import Volume
-from manor.volumes.dump_check import DumpCheck
 from tests.backup.places import ROOT
 from tests.backup.test_methods import SERVERS, config, drill_result, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY
@@ -217,17 +217,17 @@ class Database:
 def test_a_recovering_postgres_does_not_count_as_serving_without_pg_isready(machine, node, request):  # noqa: F811
     database = Database(machine, node, request, POSTGRES.format(options=""), PSQL)
     target = node.target(KEY)
-    without_ping = dataclasses.replace(databases.POSTGRES, ping=None)
+    without_ping = msgspec.structs.replace(postgres.POSTGRES, ping="")
     [container] = containers_using(target)
-    assert data_checks._is_serving(target, container, without_ping)
+    assert databases.takes_connections(target, container, without_ping)
 
     database.query("alter system set restore_command = $$sleep 999$$")
     machine.stop()
     (target.path / "recovery.signal").touch()
     machine.start()
-    wait_until(lambda: any(map(dumps.listening_addresses, containers_using(target))), "the server's port")
+    wait_until(lambda: any(map(databases.listening_sockets, containers_using(target))), "the server's port")
     [container] = containers_using(target)
-    assert not data_checks._is_serving(target, container, without_ping)
+    assert not databases.takes_connections(target, container, without_ping)
 
 
 @pytest.mark.system

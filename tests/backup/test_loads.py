@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from manor.backup import dump_files, restore, take
-from manor.backup.load_errors import first_error
+from manor.backup.loader import first_error
 from manor.backup.model import BackupFailed
-from manor.backup.postgres_roles import RoleFinder
 from manor.config.errors import ManorError
+from manor.databases.postgres import RoleFinder
 from manor.volume_operations.archives import check_archive
 from manor.volumes.disk.unopened import is_unopened
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database, declare, store

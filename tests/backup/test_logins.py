@@ -4,7 +4,7 @@ import pyrage
 import pytest
 
 from manor.backup import restore, take
-from manor.backup.login_trial import try_logins
+from manor.backup.logins import try_logins
 from manor.backup.model import LoginTrial
 from manor.lithos.process_config import encrypt_secret
 from tests.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database

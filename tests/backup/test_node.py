@@ -9,11 +9,12 @@ import sys
 import tarfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, redis, restore, stored, take
+from manor.backup import daemon, databases, dumps, methods, on_node, paused_copy, restore, stored, take
 from manor.backup.config import BackupConfig, Repository
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.inside import containers_using
@@ -22,6 +23,7 @@ from manor.backup.pending_swap import is_being_replaced
 from manor.backup.protocol import CheckRepository, ListSnapshots
 from manor.backup.restic import Restic, classify
 from manor.config.errors import ManorError
+from manor.databases.survey import find_servers
 from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.process_config import Places, read_master
 from manor.model.backup_status import LATE_AFTER_MS
@@ -258,14 +260,13 @@ def test_a_database_that_shares_its_volume_is_not_copied_live_nor_dumped_alone(t
     for name in ("db/global/pg_control", "db/pg_wal/1", ".psql_history", "redis/dump.rdb"):
         (target.path / name).parent.mkdir(parents=True, exist_ok=True)
         (target.path / name).write_text("data")
-    monkeypatch.setattr(redis, "find_server", lambda _: os.getpid())
-    monkeypatch.setattr(redis, "save", lambda *_: None)
+    monkeypatch.setattr(methods, "find_memory_server", lambda _: SimpleNamespace(has_log=False, save=lambda _: None))
     assert methods.capture_files(target, tmp_path).method == "paused"
 
     monkeypatch.setattr(dumps.inside, "containers_using", lambda _: ["its container"])
     monkeypatch.setattr(databases, "processes", lambda *_: [1])
     with pytest.raises(BackupFailed, match=r"a dump would leave out 'redis/dump\.rdb'"):
-        dumps.by_own_program(target, databases.find_servers(target.path), BackupFailed("method", "too busy"))
+        dumps.by_own_program(target, find_servers(target.path), BackupFailed("method", "too busy"))
     (target.path / "redis/dump.rdb").unlink()
     assert dumps.file_beside(target.path, "db") is None
 

@@ -46,7 +46,7 @@ def test_a_live_copy_is_the_last_resort_and_a_problem(tmp_path, volume, monkeypa
     monkeypatch.setattr(paused_copy, "FREE_BYTES_MIN", 1 << 60)
     assert methods.capture_files(target, tmp_path).method == "live"  # nothing runs on it
 
-    monkeypatch.setattr(methods.redis, "find_server", lambda _: None)
+    monkeypatch.setattr(methods, "find_memory_server", lambda _: None)
     monkeypatch.setattr(methods, "containers_using", lambda _: ["its container"])
     method = methods.capture_files(target, tmp_path).method
     assert method == "unsafe"

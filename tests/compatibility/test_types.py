@@ -37,7 +37,10 @@ HARMLESS = {
     "its old name is an alias of the same class": "sandbox_problems",
     "a finding has the attributes of the released class": "ClusterView.risks_of_forgetting",
     "it is a narrower type": "kernel_version",
-    "it admits more values": "RenderRequest.kind Request.operation StickyCookie.max_age",
+    "it admits more values": """
+        RenderRequest.kind Request.operation StickyCookie.max_age
+        opened_path(top) opened_file(top) opened_directory(base) list_entries(top) read_start(top) read_statuses(top)
+    """,
 }
 
 

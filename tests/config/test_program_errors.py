@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 
-from manor.backup.load_errors import first_error
+from manor.backup.loader import first_error
 from manor.config.program_errors import first_errors, last_errors
 from manor.delivery import rsync
 from manor.provision.remote import THIS_MACHINE, Remote, RemoteFailed

@@ -21,6 +21,7 @@ PACKAGES = {
     "compatibility": _UPGRADES,
     "compose": f"{_DEPLOYMENTS} system/test_upgrade_compose.py vagga/dockerfiles/test_compose_access.py",
     "container": f"{_CONTAINERS} machines vagga",
+    "databases": f"{_DATA} compose lithos verwalter/render",
     "delivery": f"{_DEPLOYMENTS} {_UPGRADES} system/test_layered_images.py",
     "demo": "docs/test_tutorial.py system web",
     "deployment": f"{_DEPLOYMENTS} {_UPGRADES} builder cli client docs",

@@ -7,8 +7,8 @@ import subprocess
 
 import pytest
 
+from manor.databases.dump_check import DumpCheck, IncompleteDump
 from manor.volumes.capture import CaptureFailed, capture, dump_arguments
-from manor.volumes.dump_check import DumpCheck, IncompleteDump
 
 POSTGRES = b"--\n-- PostgreSQL database dump\n--\n" + b"row\n" * 1500 + b"-- PostgreSQL database dump complete\n--\n"
 MARIADB = b"-- MariaDB dump 10.19\n" + b"row\n" * 1500 + b"-- Dump completed on 2026-12-24\n"

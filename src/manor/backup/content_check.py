@@ -13,25 +13,40 @@ from pathlib import Path
 
 import msgspec
 
-from manor.backup import redis
-from manor.backup.databases import find_servers
+from manor.backup.databases import VolumeServer, find_memory_server, servers_on
 from manor.backup.inside import containers_using
 from manor.backup.isolated import database_directories, services_writing
 from manor.backup.model import BackupFailed, Target
-from manor.backup.redis_stores import Store, find_stores, require_read
-from manor.backup.split_databases import running_servers
+from manor.databases.engines import SERVERS
+from manor.databases.files import Content
+from manor.databases.sources import Source, find_miss
+from manor.databases.sqlite import find_sqlite_files
+from manor.databases.survey import current_in, find_servers, survey
 from manor.kernel.files import remove_tree, write_whole
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.validation.results import Instance
-from manor.volumes.database_files import find_sqlite_files
 from manor.volumes.disk.unopened import mark_unopened
 from manor.volumes.disk.volume import Volume
+
+_Stored = list[tuple[str, Content]]  # with their directories
+
+
+class _MemoryFile(msgspec.Struct, frozen=True):
+    directory: bytes  # relative to the volume
+    is_append_only: bool
+    name: bytes = b""  # of its file or subdirectory
+
+    def as_stored(self, engine: str) -> tuple[str, Content]:
+        name = os.fsdecode(self.name)
+        snapshot, log = ("", name) if self.is_append_only else (name, "")
+        content = Content(engine=engine, has_data=True, fingerprint="", snapshot=snapshot, log=log)
+        return os.fsdecode(self.directory), content
 
 
 class _Staged(msgspec.Struct, frozen=True, kw_only=True):
     inode: int  # of its top directory, which the swap keeps
     databases: list[bytes]  # a file's name may be no text
-    redis_stores: list[Store] = []
+    memory_files: list[_MemoryFile] = msgspec.field(name="redis_stores", default_factory=list)
     replaced: list[bytes] = []  # the databases of the content before it
     doubt: str = ""
 
@@ -44,19 +59,22 @@ def check_staged(target: Target) -> str:
     staged = _staging(target) / "data"
     record = _staging(target) / "databases.json"
     record.unlink(missing_ok=True)
-    databases = _find_databases(staged)
-    replaced = _find_databases(target.path) if target.path.exists() else set()
+    stored = _find_stored(staged)
+    databases = {*(path for path, one in stored if not one.file), *find_sqlite_files(staged)}
+    replaced = {*find_servers(target.path), *find_sqlite_files(target.path)}
     facts = _Staged(
         inode=staged.stat().st_ino,
         databases=sorted(map(os.fsencode, databases)),
         replaced=sorted(map(os.fsencode, replaced)),
-        redis_stores=find_stores(staged),
+        memory_files=[
+            _MemoryFile(os.fsencode(path), bool(one.log), os.fsencode(one.entry)) for path, one in stored if one.file
+        ],
     )
-    doubt = _compare_layouts(target, staged, facts)
+    doubt = _compare_layouts(target, staged, facts, stored)
     if not os.listdir(staged):  # there is nothing that could go unused
         return doubt
     try:
-        _require_found(target, staged, databases, facts.redis_stores)
+        _require_found(target, staged, stored)
     except BackupFailed:
         (_staging(target) / "complete").unlink(missing_ok=True)
         remove_tree(staged)
@@ -70,21 +88,29 @@ def check_staged(target: Target) -> str:
 def require_found(target: Target, content: Path) -> None:
     """Raise BackupFailed if the volume's services certainly would not find the data of this content."""
     if os.listdir(content):
-        _require_found(target, content, _find_databases(content), find_stores(content))
+        _require_found(target, content, _find_stored(content))
 
 
-def _require_found(target: Target, content: Path, databases: Collection[str], redis_stores: list[Store]) -> None:
+def _require_found(target: Target, content: Path, stored: _Stored) -> None:
     services = services_writing(target)
-    _require_served_directory(target, services, databases)
-    _require_mounted_part(target, services, content)
-    require_read(target, redis_stores)
-
-
-def _require_served_directory(target: Target, services: Collection[Instance], databases: Collection[str]) -> None:
-    served = _served_directories(target) or _configured_directories(target, services)
-    if served and served.isdisjoint(databases):
+    sources = _running_sources(target) or _configured_sources(target, services)
+    misses = [miss for source in sources if (miss := find_miss(source, stored)) is not None]
+    if sources and len(misses) == len(sources):
+        found = [miss.directory for miss in misses if miss.content is not None]
+        cause = _describe_mismatch([source.directory for source in sources], found)
         remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
-        raise BackupFailed("method", f"{_describe_mismatch(served, databases)}; {remedy}")
+        raise BackupFailed("method", f"{cause}{'' if found else f' of {sources[0].engine}'}; {remedy}")
+    _require_mounted_part(target, services, content)
+    if (server := find_memory_server(target)) is not None:
+        _require_read(target, server, stored)
+
+
+def _require_read(target: Target, server: VolumeServer, stored: _Stored) -> None:
+    """Raise BackupFailed if the content has files of a server in memory, and that would read none of them."""
+    if server.engine.memory is not None and any(one.file for _, one in stored):
+        source = server.source(target)
+        if (miss := find_miss(source, stored)) is not None:
+            raise BackupFailed("method", server.engine.memory.describe_miss(source, miss))
 
 
 def _require_mounted_part(target: Target, services: Collection[Instance], staged: Path) -> None:
@@ -96,7 +122,7 @@ def _require_mounted_part(target: Target, services: Collection[Instance], staged
         raise BackupFailed("method", f"{cause}; use a copy with that layout, or first deploy without that `subpath`")
 
 
-def _compare_layouts(target: Target, staged: Path, facts: _Staged) -> str:
+def _compare_layouts(target: Target, staged: Path, facts: _Staged, stored: _Stored) -> str:
     """Return how the staged content is laid out differently from the present one, or nothing.
 
     That is no proof of a mistake, because the present content may be the one that is wrong.
@@ -105,18 +131,18 @@ def _compare_layouts(target: Target, staged: Path, facts: _Staged) -> str:
         return ""
     if facts.replaced and set(facts.replaced).isdisjoint(facts.databases):
         return _describe_mismatch(_decoded(facts.replaced), _decoded(facts.databases))
-    if redis.find_server(target) is not None:
-        return "" if facts.redis_stores else "Redis runs on the volume, but the new content has none of its files"
-    present_stores = find_stores(target.path) if facts.redis_stores else []
-    in_use = [store for store in present_stores if store.is_append_only] or present_stores
-    lacking = set(in_use).difference(facts.redis_stores)
-    if lacking:
-        used = min(store.path for store in lacking)
-        return f"Redis has used {used!a}, but the new content has {facts.redis_stores[-1].path!a}"
+    if find_memory_server(target) is not None:
+        return "" if facts.memory_files else "Redis runs on the volume, but the new content has none of its files"
+    files = [(path, one) for path, one in _find_stored(target.path) if one.file] if facts.memory_files else []
+    for path, used in [(path, one) for path, one in files if one.log] or files:
+        miss = find_miss(Source(used.engine, path, bool(used.log), (used.file,)), stored)
+        if miss is not None and miss.content is not None:
+            had, has = Path(path, used.entry), Path(miss.directory, miss.content.entry)
+            return f"Redis has used {str(had)!a}, but the new content has {str(has)!a}"
     present = set(os.listdir(target.path))
     if present and present.isdisjoint(os.listdir(staged)):
-        for directory, subdirectories, files in os.walk(staged):
-            if common := present.intersection([*subdirectories, *files]):
+        for directory, subdirectories, names in os.walk(staged):
+            if common := present.intersection([*subdirectories, *names]):
                 deeper = os.path.relpath(directory, staged)
                 return f"the volume has {min(common)!a} at its top, but the new content has it in {deeper!a}"
     return ""
@@ -133,10 +159,11 @@ def require_used(target: Target) -> str:
         return ""
     if not target.path.exists() or staged.inode != target.path.stat().st_ino:
         return ""
-    require_read(target, staged.redis_stores)
+    if (server := find_memory_server(target)) is not None:
+        _require_read(target, server, [file.as_stored(server.engine.name) for file in staged.memory_files])
     loaded = _decoded(staged.databases)
     replaced = _decoded(staged.replaced)
-    served = _served_directories(target)
+    served = {source.directory for source in _running_sources(target)}
     created = served - loaded
     if loaded:  # an application may add SQLite files of its own
         added = set(find_sqlite_files(target.path)) - loaded
@@ -177,20 +204,20 @@ def _staging(target: Target) -> Path:
     return Volume(target.path).hidden(".incoming")
 
 
-def _find_databases(directory: Path) -> set[str]:
-    """Return the relative paths of the servers' data directories and of SQLite files."""
-    return {*find_servers(directory), *find_sqlite_files(directory)}
+def _find_stored(directory: Path) -> _Stored:
+    engines = [engine for engine in SERVERS if engine.files or engine.memory]
+    return current_in(survey(directory, engines, reads_headers=True))
 
 
-def _served_directories(target: Target) -> set[str]:
-    servers = find_servers(target.path)
-    return running_servers(target.path, servers, containers_using(target)) if servers else set()
+def _running_sources(target: Target) -> list[Source]:
+    return [one.source(target) for one in servers_on(target.path, containers_using(target)) if one.engine.files]
 
 
-def _configured_directories(target: Target, services: Collection[Instance]) -> set[str]:
+def _configured_sources(target: Target, services: Collection[Instance]) -> list[Source]:
     """Return the volume's data directories on which its stopped services will start a server."""
     claimed = {directory for service in services for directory in database_directories(target, service)}
-    return {directory for directory in find_servers(target.path) if (target.path / directory).resolve() in claimed}
+    servers = find_servers(target.path).items()
+    return [Source(engine.name, path) for path, engine in servers if (target.path / path).resolve() in claimed]
 
 
 def _differ_in_depth(path: str, other: str) -> bool:

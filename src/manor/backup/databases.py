@@ -1,104 +1,140 @@
-"""Find the databases in a volume and their processes, and say how to dump, load and check them."""
+"""Observe the database servers that run on a volume, and have them save or check their data."""
 
 from __future__ import annotations
 
-import contextlib
-import os
-import re
-from dataclasses import dataclass
+import posixpath
+import time
+from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from manor.kernel.files import closing_fd
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.backup import inside, isolated
+from manor.backup.model import BackupFailed, Target
+from manor.config.errors import ManorError
+from manor.config.program_errors import without_middle
+from manor.databases.capabilities import Engine
+from manor.databases.sources import Source
+from manor.kernel import tcp_sockets
+from manor.kernel.process import is_alive
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
-from manor.shell import shell_script
-from manor.volumes import engines
-from manor.volumes.database_files import find_data_directories
-from manor.volumes.dump_check import is_postgres_archive
+from manor.lithos.instance.secret_arguments import reveal_arguments
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.validation.machine_config import read_configured
+from manor.shell import shell_command
+from manor.shell.statuses import NO_SHELL, UNAVAILABLE
+
+_CHECK_WITHIN_S: Final = 4 * 3600.0
+_RETRY_AFTER_S: Final = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Server:
-    """The tools of an engine in `volumes/engines.py`."""
+class VolumeServer(NamedTuple):
+    """The first process of a server whose data is in a volume."""
 
-    name: str
-    marker: str  # a file that only its data directory has
-    programs: tuple[str, ...]
-    dump: str | None = None
-    load: str | None = None  # reads a dump; its argument is `dump_form`
-    ping: str | None = None  # needed if it listens before it takes connections
-    check: str | None = None  # prints the name of the check, then what is corrupt
+    container: Record
+    engine: Engine
+    pid: int
+    directory: str  # relative to the volume
 
+    @property
+    def has_log(self) -> bool:
+        """Whether it keeps its data in memory, and logs each write."""
+        return self.engine.memory is not None and self.engine.memory.has_log(self.pid)
 
-POSTGRES: Final = Server(
-    engines.POSTGRES.name,
-    os.path.basename(engines.POSTGRES.control_file),
-    engines.POSTGRES.programs,
-    dump=shell_script("postgres_dump"),
-    load=shell_script("postgres_load"),
-    ping=shell_script("postgres_ping"),
-    check=shell_script("postgres_check"),
-)
-MYSQL: Final = Server(
-    engines.MYSQL.name,
-    engines.MYSQL.control_file,
-    engines.MYSQL.programs,
-    dump=shell_script("mysql_dump"),
-    load=shell_script("mysql_load"),
-    check=shell_script("mysql_check"),
-)
-MONGODB: Final = Server(
-    engines.MONGODB.name, engines.MONGODB.control_file, engines.MONGODB.programs, check=shell_script("mongodb_check")
-)
-SERVERS: Final = {server.marker: server for server in (POSTGRES, MYSQL, MONGODB)}
-_PID_FILE_BYTES_MAX: Final = 16384
-_BY_ENGINE: Final = {server.name: server for server in SERVERS.values()}
+    def save(self, target: Target, *, only_changes: bool = False) -> None:
+        """Have it write what is only in its memory. Raises BackupFailed."""
+        try:
+            if self.engine.memory is not None and not self.has_log:
+                self.engine.memory.save(self.pid, partial(read_command, target, self.container), only_changes)
+        except ManorError as error:
+            raise BackupFailed("method", str(error)) from error
+
+    def source(self, target: Target) -> Source:
+        """Return what it will load at its next start."""
+        memory = self.engine.memory
+        if memory is None:
+            return Source(self.engine.name, self.directory)
+        if self.has_log:
+            log = memory.open_log(self.pid)
+            # It adopts a log from before logs had a directory. Of staged content, only that directory is recorded.
+            return Source(self.engine.name, self.directory, True, (log, *posixpath.split(log)) if log else None)
+        name = memory.snapshot_name(self.pid, partial(read_command, target, self.container))
+        return Source(self.engine.name, self.directory, False, (name,) if name else None)
 
 
-def find_servers(volume: Path) -> dict[str, Server]:
-    """Return the servers whose data is in a volume, by their data directory relative to it."""
-    return {path: _BY_ENGINE[engine.name] for path, engine in find_data_directories(volume).items()}
+def servers_on(volume: Path, containers: Iterable[Record]) -> list[VolumeServer]:
+    found: dict[tuple[str, str], VolumeServer] = {}
+    for container in containers:
+        for server in running_servers(container):
+            if (directory := server.directory_below(volume)) is not None:
+                key = server.engine.name, directory
+                found.setdefault(key, VolumeServer(container, server.engine, server.pid, directory))
+    return list(found.values())
 
 
-def find_other_engine(volume: Path) -> engines.Engine | None:
-    """Return an engine without such tools that has a directory in the volume."""
-    for _, subdirectories, files, _ in os.fwalk(volume) if volume.exists() else ():
-        engine = engines.directory_owner([*subdirectories, *files])
-        if engine is not None and engine.name not in _BY_ENGINE:
-            return engine
-    return None
+def find_memory_server(target: Target) -> VolumeServer | None:
+    return next((one for one in servers_on(target.path, inside.containers_using(target)) if one.engine.memory), None)
 
 
-def processes(container: Record, server: Server) -> list[int]:
+def read_command(target: Target, container: Record) -> tuple[list[str], dict[str, str]]:
+    """Return a container's arguments and variables. A server may have overwritten both in /proc with its title."""
+    places = read_master_config(target.master)[1]
+    entries = read_configured(places, only=target.sandbox).sandboxes[target.sandbox].entries.values()
+    for instance in (instance for entry in entries for instance in entry.instances):
+        if str(instance.name) == container.name:
+            variables = isolated.environment_of(target, instance)
+            return list(reveal_arguments(places.files_of(container.id), instance.arguments)), variables
+    return [], {}
+
+
+def processes(container: Record, server: Engine) -> list[int]:
     return [running.pid for running in running_servers(container) if running.engine.name == server.name]
 
 
 def is_starting(container: Record) -> bool:
-    """Return whether a PostgreSQL in the container takes no connections yet. An image need not have `pg_isready`."""
-    states = (_read_pid_file(pid).split()[-1:] for pid in processes(container, POSTGRES))
-    return any(state in ([b"starting"], [b"standby"]) for state in states)
+    """Return whether one of its servers shows that it takes no connections yet."""
+    return any(one.engine.is_starting and one.engine.is_starting(one.pid) for one in running_servers(container))
 
 
-def is_single_user(pid: int) -> bool:
-    """Return whether a PostgreSQL takes no connections at all, as in `initdb`. It then writes its PID with a minus."""
-    return _read_pid_file(pid).startswith(b"-")
+def listening_sockets(container: Record) -> list[tcp_sockets.ListeningSocket]:
+    """Raises isolated.Exited."""
+    if container.init_pid is None or not is_alive(container.init_pid, container.init_start_time):
+        raise isolated.Exited
+    return list(tcp_sockets.listening_sockets(container.init_pid))
 
 
-def _read_pid_file(pid: int) -> bytes:
-    """Return the `postmaster.pid` of a running PostgreSQL, or nothing."""
-    with (
-        contextlib.suppress(OSError),
-        closing_fd(open_beneath_no_symlinks(f"/proc/{pid}/cwd", "postmaster.pid", os.O_NONBLOCK)) as file,
-    ):
-        return os.read(file, _PID_FILE_BYTES_MAX)
-    return b""
+def takes_connections(target: Target, container: Record, server: Engine, *, is_listening: bool = True) -> bool:
+    """Return whether a server has started. For most engines, it is enough that the container `is_listening`."""
+    if is_starting(container):
+        return False
+    needs_ping = server.ping and (server.is_starting is not None or not is_listening)
+    return not needs_ping or inside.run(target, container, shell_command(server.ping), within_s=60).status != 1
 
 
-def dump_form(head: bytes) -> str:
-    """Return what a dump is: a PostgreSQL `archive`, SQL that creates databases (`cluster`), or other `sql`."""
-    if is_postgres_archive(head):
-        return "archive"
-    header = head.partition(b"\nCOPY ")[0]
-    return "cluster" if re.search(rb"(?m)^(-- PostgreSQL database cluster dump|CREATE DATABASE )", header) else "sql"
+def check_server(target: Target, container: Record, server: Engine) -> str:
+    """Run the engine's own check, since a server starts without reading its tables. Return what that has proved.
+
+    Raises ManorError if the data is corrupt.
+    """
+    deadline = time.monotonic() + isolated.HEALTHY_WITHIN_S
+    while server.check and processes(container, server):
+        # A health check may pass during crash recovery.
+        was_serving = bool(listening_sockets(container)) and takes_connections(target, container, server)
+        output = inside.OutputHead()
+        try:
+            ended = inside.run(
+                target, container, shell_command(server.check), write=output.write, within_s=_CHECK_WITHIN_S
+            )
+        except BackupFailed as error:  # some servers exit when they read a corrupt page
+            ended = inside.Ended(1, str(error))
+        name, _, findings = output.content.decode(errors="replace").partition("\n")
+        if ended.status == 0:
+            return f"{name} passed"
+        if ended.status not in (UNAVAILABLE, NO_SHELL):
+            cause = without_middle(" ".join((findings or ended.errors).split())) or "no message"
+            raise ManorError(f"{name or 'the check'} failed on the restored data: {cause}")
+        if was_serving or time.monotonic() > deadline:
+            return f"{server.name} was not checked, for lack of a client or a login"
+        time.sleep(_RETRY_AFTER_S)
+    return f"{server.name} was not checked, because it does not run in this service"

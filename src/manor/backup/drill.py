@@ -23,12 +23,13 @@ from manor.backup.continuous import moments
 from manor.backup.continuous.model import Listing
 from manor.backup.continuous.repository import list_continuous
 from manor.backup.damage import check_repository, recording
-from manor.backup.data_checks import check_server, check_sqlite_files
-from manor.backup.databases import find_servers
+from manor.backup.databases import check_server
 from manor.backup.model import BackupSnapshot, StagedNotes, Target, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.restore import fetch, prepare
 from manor.config.errors import ManorError
+from manor.databases.sqlite import check_sqlite_files
+from manor.databases.survey import find_servers
 from manor.kernel.files import remove_tree
 from manor.kernel.forked_call import ForkedCall
 from manor.lithos.formats.state import Record

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.backup.databases import POSTGRES, dump_form, find_servers
 from manor.backup.dump_files import read_head
 from manor.backup.model import BackupFailed, Target
-from manor.volumes.database_files import find_sqlite_files, table_sizes
+from manor.databases.engines import DUMPS
+from manor.databases.sqlite import find_sqlite_files
+from manor.databases.survey import find_servers, table_sizes
 
 _RESTORE_FILES: Final = "choose a backup of the files with --snapshot"
-_DATABASE_TOOL: Final = re.compile(r"pg_dump|mysqldump|mariadb-dump|mongodump|sqlite")
 
 
 def files_beside(volume: Path, data_directories: Collection[str]) -> Iterator[str]:
@@ -46,7 +45,7 @@ def has_more_than_a_database(target: Target) -> bool:
 def _is_own_export(target: Target) -> bool:
     """Return whether an application writes and reads the dump, and so decides what belongs in it."""
     command = " ".join(target.backup_command.command) if target.backup_command else ""
-    return _has_restore_command(target) and not _DATABASE_TOOL.search(command)
+    return _has_restore_command(target) and not any(program in command for dump in DUMPS for program in dump.programs)
 
 
 def has_tables(target: Target, volume: Path) -> bool:
@@ -79,15 +78,12 @@ def require_covered(target: Target, loaded: Path, dump: Path, taken_at_ms: int =
         if not os.path.lexists(loaded / path):
             raise _removal_of(path)
     for directory in replaced:
-        if servers[directory] is not POSTGRES or dump_form(read_head(dump)) == "cluster":
-            continue
-        lacking = _count_databases(target.path / directory) - _count_databases(loaded / directory)
-        if lacking > 0:
-            raise BackupFailed(
-                "method",
-                f"the dump is loaded into the database that POSTGRES_DB names, and would remove {lacking} more of this"
-                f" server; {_RESTORE_FILES}, or set POSTGRES_DB to the dumped one, and save and drop the others",
-            )
+        describe_lacking = servers[directory].dump.describe_lacking
+        if describe_lacking and (
+            lacking := describe_lacking(read_head(dump), target.path / directory, loaded / directory)
+        ):
+            cause, remedy = lacking
+            raise BackupFailed("method", f"{cause}; {_RESTORE_FILES}, or {remedy}")
 
 
 def _require_some_files(target: Target, servers: Collection[str], loaded: Path, taken_at_ms: int) -> None:
@@ -118,8 +114,3 @@ def _removal_of(path: str) -> BackupFailed:
 
 def _has_restore_command(target: Target) -> bool:
     return bool(target.restore_command.command)
-
-
-def _count_databases(data_directory: Path) -> int:
-    """Return how many PostgreSQL has in its default tablespace, with the templates."""
-    return sum(entry.name.isdigit() for entry in data_directory.glob("base/*"))

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.backup.model import BackupFailed
-from manor.volumes.dump_check import GZIP_MAGIC, DumpCheck, IncompleteDump
+from manor.databases.dump_check import GZIP_MAGIC, DumpCheck, IncompleteDump
 
 HEAD_BYTES: Final = 1 << 16
 

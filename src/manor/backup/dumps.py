@@ -8,25 +8,23 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import IO, Final
+from typing import IO
 
 from manor.backup import databases, inside, isolated
-from manor.backup.databases import Server, find_servers
 from manor.backup.dump_coverage import files_beside, require_covered, require_tables
 from manor.backup.dump_files import read_head, require_complete
-from manor.backup.loader import Loader
+from manor.backup.loader import DumpLoad
 from manor.backup.model import BackupFailed, Capture, Restored, ServiceNotDeployed, Target
-from manor.backup.split_databases import LinkedLog, linked_logs, move_log_inside, outside_parts
-from manor.backup.sqlite_load import load_into_empty
-from manor.kernel.process import is_alive, set_parent_death_signal
+from manor.backup.split_databases import LinkedLog, find_linked_logs, find_outside_parts, move_log_inside
+from manor.databases.capabilities import Engine
+from manor.databases.dump_check import DumpCheck, is_sqlite_dump
+from manor.databases.sqlite import load_into_empty
+from manor.databases.survey import find_servers
+from manor.kernel.process import set_parent_death_signal
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
 from manor.shell import shell_command
 from manor.volumes.capture import SILENCE_MAX_S, CaptureFailed, capture, local_dump_command
-from manor.volumes.dump_check import DumpCheck, is_sqlite_dump
-
-TCP_LISTEN: Final = "0A"
-LOOPBACK_ADDRESSES: Final = ("0100007F", "00000000000000000000000001000000")  # as in /proc/net/tcp and tcp6
 
 
 def by_declared_command(target: Target, check: DumpCheck | None = None) -> Capture | None:
@@ -44,15 +42,15 @@ def by_declared_command(target: Target, check: DumpCheck | None = None) -> Captu
     return Capture("command", _daemon_of(target, container), stream)
 
 
-def by_own_program(target: Target, servers: Mapping[str, Server], reason: BackupFailed) -> Capture:
+def by_own_program(target: Target, servers: Mapping[str, Engine], reason: BackupFailed) -> Capture:
     """Return a capture by the database's dump program. Raises `reason` if there is no way to dump it."""
     server, containers = next(iter(servers.values())), inside.containers_using(target)
     container = next((record for record in containers if databases.processes(record, server)), None)
-    if len(servers) > 1 or server.dump is None or container is None:
+    if len(servers) > 1 or not server.dump.script or container is None:
         raise reason
     if (other := file_beside(target.path, next(iter(servers)))) is not None:
         raise BackupFailed("method", f"{reason} (a dump would leave out {other!r}; move that to another volume)")
-    words = shell_command(server.dump)
+    words = shell_command(server.dump.script)
 
     def stream(sink: IO[bytes]) -> None:
         try:
@@ -106,7 +104,7 @@ def feed(target: Target, restored: Restored) -> None:
         servers = list(_wait_until_serving(target, container, volume).values())
         server = servers[0] if len(servers) == 1 else None
         command = declared.command or ()
-        run_load = partial(Loader(target, container, server, dump, log).load, command)
+        run_load = DumpLoad(target, container, server, dump, log, command).perform
         if is_sqlite_dump(read_head(dump)) or "sqlite" in " ".join(command):
             load_into_empty(volume, restored.data.with_name("aside"), run_load)
         else:
@@ -143,9 +141,9 @@ def describe_unloadable(target: Target) -> str:
 
 def _split_parts(volume: Path, containers: list[Record]) -> tuple[list[LinkedLog], list[str]]:
     """Return a database's parts outside the volume: the logs that can be moved inside, and the others."""
-    servers = find_servers(volume)
-    parts = outside_parts(volume, servers, containers)
-    logs = [log for log in linked_logs(volume, servers, containers) if log.part in parts]
+    running = databases.servers_on(volume, containers)
+    parts = find_outside_parts(volume, running)
+    logs = [log for log in find_linked_logs(volume, running) if log.part in parts]
     movable = {log.part for log in logs}
     return logs, [part for part in parts if part not in movable]
 
@@ -164,32 +162,18 @@ def _find_service(target: Target, preferred: Sequence[str]) -> Instance:
     return next((one for name in preferred for one in services if one.name.process == name), services[0])
 
 
-def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict[str, Server]:
+def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict[str, Engine]:
     """Wait until the real server takes connections, and return the volume's servers.
 
     An image sets up a new database with a temporary server, which has no public port but may pass a health check.
     """
     started_at = time.monotonic()
     while (age_s := time.monotonic() - started_at) < isolated.HEALTHY_WITHIN_S:
-        is_listening, servers = _is_listening(container), find_servers(volume)
+        is_listening = any(not socket.is_loopback for socket in databases.listening_sockets(container))
+        servers = find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
-        if (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container):
-            pings = [shell_command(server.ping) for server in servers.values() if server.ping]
-            if all(inside.run(target, container, ping, within_s=60).status == 0 for ping in pings):
-                return servers
+        is_up = (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container)
+        if is_up and all(databases.takes_connections(target, container, server) for server in servers.values()):
+            return servers
         time.sleep(isolated.POLL_S)
     raise BackupFailed("method", f"the database takes no connections after {age_s:.0f} s")
-
-
-def _is_listening(container: Record) -> bool:
-    return any(not address.startswith(LOOPBACK_ADDRESSES) for address in listening_addresses(container))
-
-
-def listening_addresses(container: Record) -> list[str]:
-    """Return a container's listening addresses, as /proc/net/tcp writes them. Raises isolated.Exited."""
-    if not is_alive(container.init_pid, container.init_start_time):
-        raise isolated.Exited
-    network = Path(f"/proc/{container.init_pid}/net")
-    tables = (table.read_text() for table in (network / "tcp", network / "tcp6") if table.exists())
-    rows = (line.split() for table in tables for line in table.splitlines()[1:])
-    return [row[1] for row in rows if row[3] == TCP_LISTEN]

@@ -22,6 +22,7 @@ from manor.config.errors import ManorError
 from manor.config.program_errors import without_middle
 from manor.container.launch import LaunchFailed
 from manor.container.pid_one import discards_signal
+from manor.databases.engines import SERVERS
 from manor.delivery.layers import missing_layers
 from manor.kernel import namespaces, netlink, process
 from manor.kernel.process import is_alive
@@ -48,7 +49,7 @@ STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
 STOPS_WITHIN_S: Final = 300.0
 POLL_S: Final = 0.2
 _PROBE_INTERVAL_MAX_S: Final = 5.0
-_POSTGRES_FAILURE: Final = re.compile("(FATAL|PANIC):  (?!the database system is)")
+_FAILURE: Final = re.compile("|".join(engine.failure for engine in SERVERS if engine.failure))
 
 
 class Exited(Exception):
@@ -117,9 +118,9 @@ def database_service(target: Target) -> Instance | None:
 
 
 def quote_last_line(log: Path) -> str:
-    """Return a copy's last output, to end an error message with. PostgreSQL logs its shutdown after the cause."""
+    """Return a copy's last output, to end an error message with. A server may log its shutdown after the cause."""
     lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
-    if causes := [line for line in lines if _POSTGRES_FAILURE.search(line)]:
+    if causes := [line for line in lines if _FAILURE.search(line)]:
         return f" (its last error: {without_middle(causes[-1])})"
     return f" (its last line: {lines[-1][:200]})" if lines else ""
 

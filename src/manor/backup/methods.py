@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from manor.backup import dumps, redis
-from manor.backup.databases import find_other_engine, find_servers
+from manor.backup import dumps
+from manor.backup.databases import VolumeServer, find_memory_server, servers_on
 from manor.backup.dump_coverage import has_more_than_a_database, has_tables
 from manor.backup.inside import containers_using
 from manor.backup.model import BackupFailed, Capture, Target
 from manor.backup.paused_copy import CannotCopy, copy_replaced_file, copy_server, copy_sqlite, copy_volume
-from manor.backup.split_databases import outside_parts, without_fragments
+from manor.backup.split_databases import find_outside_parts, is_whole
+from manor.databases.capabilities import Engine
+from manor.databases.dump_check import DumpCheck
+from manor.databases.engines import SERVERS, STORES
+from manor.databases.survey import find_servers, survey
 from manor.model.backup_status import UNSAFE
-from manor.volumes.dump_check import DumpCheck
 
 
 def is_excluded(target: Target) -> bool:
@@ -56,21 +60,25 @@ def _spare_files(target: Target, work: Path) -> list[Capture]:
 def capture_files(target: Target, work: Path, *, is_saved: bool = False) -> Capture:
     """Return the capture that suits the volume's content. Consistent copies of single files go to `work / "copies"`.
 
-    `is_saved`: the caller has had Redis save its changes. Another save would make the volume look changed.
+    `is_saved`: the caller has had a server in memory save its changes. Another save would make the volume look changed.
     """
-    pid = redis.find_server(target)
-    has_append_only_file = pid is not None and redis.has_append_only_file(pid)
-    if pid is not None and not (has_append_only_file or is_saved):
-        redis.save(target, pid)
-    containers = containers_using(target)
-    if not (servers := without_fragments(target.path, find_servers(target.path), containers)):
-        if has_append_only_file:
+    in_memory = find_memory_server(target)
+    has_log = in_memory is not None and in_memory.has_log
+    if in_memory is not None and not is_saved:
+        in_memory.save(target)
+    found = find_servers(target.path)
+    running = servers_on(target.path, containers_using(target)) if found else []
+    served = {server.directory for server in running if server.engine.files}
+    # Leave out what no server runs on and none could: a part of a database, or a file that only has such a name.
+    servers = {path: engine for path, engine in found.items() if path in served or is_whole(target.path, path, engine)}
+    if not servers:
+        if has_log:
             return copy_volume(target, work)
         if find_other_engine(target.path) is not None:
             return _paused_or_unsafe(target, work)
-        files = copy_sqlite(target, work) or Capture("live" if pid is None else "bgsave")
-        return files if pid is None else _with_saved_file(target, work, pid, files)
-    if parts := outside_parts(target.path, servers, containers):
+        files = copy_sqlite(target, work) or Capture("live" if in_memory is None else "bgsave")
+        return files if in_memory is None else _with_saved_file(target, work, in_memory, files)
+    if parts := find_outside_parts(target.path, running):
         remedy = "volumes are copied one at a time, so keep the whole database in one"
         reason = BackupFailed("method", f"the database keeps {parts[0]} outside this volume; {remedy}")
         return dumps.by_own_program(target, servers, reason)
@@ -80,12 +88,20 @@ def capture_files(target: Target, work: Path, *, is_saved: bool = False) -> Capt
         return dumps.by_own_program(target, servers, error)
 
 
-def _with_saved_file(target: Target, work: Path, pid: int, files: Capture) -> Capture:
-    """Copy what Redis has saved, if there is space: its next save has writes from after the backup's time."""
-    path = redis.find_snapshot_file(target, pid)
-    if path is None or not copy_replaced_file(target, work, path):
+def _with_saved_file(target: Target, work: Path, server: VolumeServer, files: Capture) -> Capture:
+    """Copy what a server has saved, if there is space: its next save has writes from after the backup's time."""
+    assert server.engine.memory is not None
+    name, *_ = server.source(target).names or [server.engine.memory.default_snapshot]
+    path = os.path.normpath(f"{server.directory}/{os.path.basename(name)}")
+    if not copy_replaced_file(target, work, path):
         return files
     return replace(files, excludes=[*files.excludes, path])
+
+
+def find_other_engine(volume: Path) -> Engine | None:
+    """Return an engine that has a directory of its own in the volume, and whose files manor does not know."""
+    others = [engine for engine in (*SERVERS, *STORES) if engine.owns_directory and engine.files is None]
+    return next((database.engine for database in survey(volume, others)), None)
 
 
 def _paused_or_unsafe(target: Target, work: Path) -> Capture:

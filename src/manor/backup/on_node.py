@@ -9,7 +9,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from manor.backup import content_check, drill, dumps, login_trial, methods, protocol, restore, stored, take
+from manor.backup import content_check, drill, dumps, logins, methods, protocol, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.jobs import Outcome, call_within
@@ -46,7 +46,7 @@ def perform(node: Node, request: BackupRequest) -> Response:
         case protocol.ReadNotes(key):
             return Response(notes=restore.read_notes(node.target(key)))
         case protocol.TryLogins(trial):
-            return Response(refused=login_trial.try_logins(node.master, trial))
+            return Response(refused=logins.try_logins(node.master, trial))
         case protocol.ReadStatus():
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))

@@ -21,19 +21,20 @@ from manor.backup.inside import containers_using
 from manor.backup.model import PAUSE_MAX_S, BackupFailed, Capture, Target
 from manor.backup.volume_mount import mount_privately
 from manor.config.program_errors import first_errors
+from manor.databases.engines import SERVERS
+from manor.databases.sqlite import find_sqlite_files
 from manor.kernel import cgroups
 from manor.kernel.files import remove_tree
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.kernel.watchdog import undoing
 from manor.model.backup_status import FailureCause
-from manor.volumes.database_files import find_sqlite_files
 
 EXPECTED_PAUSE_MAX_S: Final = 3.0
 SHORT_COPY_BYTES: Final = 128 << 20  # the time of a smaller copy shows the node's load, not the disk's speed
-LOG_WRITTEN_WITHIN_S: Final = 1.1  # MongoDB, and InnoDB if so configured, acknowledge a write before they log it
+LOG_WRITTEN_WITHIN_S: Final = 1.1  # some servers acknowledge a write up to a second before they log it
 PASSES: Final = 4
 FREE_BYTES_MIN: Final = 256 << 20
-MAPPED_FILES: Final = frozenset({"ib_logfile0"})  # a write through mmap need not change a file's time
+MAPPED_FILES: Final = frozenset(name for engine in SERVERS if engine.files for name in engine.files.mapped)
 _COARSE_NS: Final = 2_000_000_000
 _RSYNC: Final = ("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--numeric-ids", "--inplace")
 _RSYNC_FILES_CHANGED: Final = (23, 24)

@@ -4,55 +4,40 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from manor.backup.databases import MONGODB, MYSQL, POSTGRES, Server
+from manor.backup.databases import VolumeServer
+from manor.databases.capabilities import Engine
+from manor.databases.files import list_entries, read_statuses
 from manor.kernel.files import closing_fd
-from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside, read_inside
-from manor.lithos.databases.running import running_servers as observe_servers
-from manor.lithos.formats.state import Record
-
-_INNODB_FILE: Final = re.compile(r"/(ibdata\d+|ib_logfile\d+|#ib_redo\d+|undo_?\d+|[^/]+\.ib[du])\Z")
-LOGS: Final = {POSTGRES: ("pg_wal", "pg_xlog"), MYSQL: ("ib_logfile0", "#innodb_redo"), MONGODB: ("journal",)}
+from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
 
 
 class LinkedLog(NamedTuple):
-    """PostgreSQL's write-ahead log, where a symlink in the data directory leads to it. No setting names its place."""
+    """A write-ahead log, where a symlink in the data directory leads to it. No setting names its place."""
 
     data_directory: str  # relative to the volume
     name: str  # of the link
-    part: str  # as `outside_parts` names it
+    part: str  # as `find_outside_parts` names it
     target: os.stat_result
 
 
-def outside_parts(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> list[str]:
-    """Return the running servers' parts outside the volume, by their paths in the container."""
-    found = set()
-    for directory, server in servers.items():
-        if (running := _find_process(volume / directory, server, containers)) is not None:
-            root, pid = running
-            found |= set(_outside(volume, root, _parts(root, pid, server)))
-    return sorted(found)
+def find_outside_parts(volume: Path, running: Iterable[VolumeServer]) -> list[str]:
+    """Return the servers' parts outside the volume, by their paths in the container."""
+    parts = ((server, server.engine.files.find_parts(server.pid)) for server in running if server.engine.files)
+    return sorted({part for server, paths in parts for part in _outside(volume, f"/proc/{server.pid}/root", paths)})
 
 
-def linked_logs(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> list[LinkedLog]:
-    """Return the logs that running PostgreSQL servers reach through a symlink."""
-    logs = []
-    for directory, server in servers.items():
-        running = _find_process(volume / directory, server, containers) if server is POSTGRES else None
-        if running is None:
-            continue
-        root, pid = running
-        top = os.readlink(f"/proc/{pid}/cwd")
-        for name in LOGS[POSTGRES]:
+def find_linked_logs(volume: Path, running: Iterable[VolumeServer]) -> Iterator[LinkedLog]:
+    """Yield the logs that the servers reach through a symlink."""
+    for _, engine, pid, directory in running:
+        for name in engine.files.logs if engine.files and engine.files.has_linked_log else ():
             if (volume / directory / name).is_symlink():
-                part = f"{top}/{name}"
-                with closing_fd(open_inside(root, part, os.O_PATH | os.O_DIRECTORY)) as descriptor:
-                    logs.append(LinkedLog(directory, name, part, os.fstat(descriptor)))
-    return logs
+                part = f"{os.readlink(f'/proc/{pid}/cwd')}/{name}"
+                with closing_fd(open_inside(f"/proc/{pid}/root", part, os.O_PATH | os.O_DIRECTORY)) as descriptor:
+                    yield LinkedLog(directory, name, part, os.fstat(descriptor))
 
 
 def move_log_inside(log: LinkedLog, volume: Path, volumes: Path) -> bool:
@@ -67,44 +52,7 @@ def move_log_inside(log: LinkedLog, volume: Path, volumes: Path) -> bool:
     return True
 
 
-def without_fragments(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> dict[str, Server]:
-    """Leave out what no server runs on and none could: a part of a database, or a file that only has such a name."""
-    return {
-        directory: server
-        for directory, server in servers.items()
-        if _is_whole(volume, directory, server) or _find_process(volume / directory, server, containers)
-    }
-
-
-def running_servers(volume: Path, servers: Mapping[str, Server], containers: list[Record]) -> set[str]:
-    """Return the data directories on which a server runs."""
-    return {directory for directory, server in servers.items() if _find_process(volume / directory, server, containers)}
-
-
-def _find_process(directory: Path, server: Server, containers: list[Record]) -> tuple[str, int] | None:
-    """Return the container root and the PID of a directory's server."""
-    for record in containers:
-        for process in observe_servers(record):
-            if process.engine.name == server.name and process.directory_below(directory) == ".":
-                return f"/proc/{record.init_pid}/root", process.pid
-    return None
-
-
-def _parts(root: str, pid: int, server: Server) -> Iterator[str]:
-    top = os.readlink(f"/proc/{pid}/cwd")
-    if server is POSTGRES:
-        yield from (f"{top}/{name}" for name in (*LOGS[server], "base"))
-        yield from (f"{top}/pg_tblspc/{name}" for name in os.listdir(f"/proc/{pid}/cwd/pg_tblspc"))
-        return
-    for link in Path(f"/proc/{pid}/fd").iterdir():
-        with contextlib.suppress(OSError):  # closed meanwhile
-            if _INNODB_FILE.search(path := os.readlink(link)) or re.search(r"\.wt\Z|/WiredTigerLog\.\d+\Z", path):
-                yield path
-    for link in Path(f"/proc/{pid}/cwd").glob("*/*.isl") if server is MYSQL else ():  # DATA DIRECTORY in MariaDB
-        yield os.fsdecode(read_inside(root, f"{top}/{link.parent.name}/{link.name}", 4096)).strip()
-
-
-def _outside(volume: Path, root: str, paths: Iterator[str]) -> Iterator[str]:
+def _outside(volume: Path, root: str, paths: Iterable[str]) -> Iterator[str]:
     """Follow each path in the container, and look for its directory among those of the volume."""
     own = {(status.st_dev, status.st_ino) for status in (os.fstat(one) for _, _, _, one in os.fwalk(volume))}
     for path in paths:
@@ -118,15 +66,11 @@ def _outside(volume: Path, root: str, paths: Iterator[str]) -> Iterator[str]:
                     yield path
 
 
-def _is_whole(volume: Path, directory: str, server: Server) -> bool:
-    def has_content(name: str) -> bool:
-        try:
-            with closing_fd(open_beneath_no_symlinks(volume, f"{directory}/{name}", os.O_PATH)) as descriptor:
-                path = f"/proc/self/fd/{descriptor}"
-                return os.path.isfile(path) or bool(os.listdir(path))
-        except OSError:
-            return False
-
-    top = volume / directory
-    has_links = any(top.glob("*/*.isl")) or any(space.is_symlink() for space in top.glob("pg_tblspc/*"))
-    return any(map(has_content, LOGS[server])) and not has_links
+def is_whole(volume: Path, directory: str, server: Engine) -> bool:
+    """Return whether a server could run on a data directory alone: it has a log, and no link leads elsewhere."""
+    if server.files is None:
+        return False
+    logs = (f"{directory}/{name}" for name in server.files.logs)
+    has_log = any(read_statuses(volume, [log]) or list_entries(volume, log, 1) for log in logs)
+    links = (volume / directory).glob(server.files.links) if server.files.links else ()
+    return has_log and all(link.is_dir() and not link.is_symlink() for link in links)

@@ -11,20 +11,19 @@ from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
-from manor.backup import databases, inside, isolated, logins
+from manor.backup import databases, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.backup.continuous.unlogged_files import find_tablespaces
 from manor.backup.continuous.wal_files import Control, list_names, read_control
-from manor.backup.databases import MYSQL, POSTGRES, Server
 from manor.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
 from manor.backup.timelines import ISOLATED_VARIABLES, DataDirectory
 from manor.config.errors import ManorError
+from manor.databases.capabilities import Engine
+from manor.databases.survey import find_servers
 from manor.kernel.process import is_alive
-from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Instance
-from manor.shell import shell_command, shell_script
 from manor.volumes.replaced import replaced_contents
 
 
@@ -33,7 +32,7 @@ class _Database:
     target: Target
     volume: Path  # the staged copy, in a directory of scratch volumes
     directory: str
-    server: Server
+    server: Engine
     recovers: bool  # it is a PostgreSQL that begins a timeline
 
 
@@ -43,9 +42,7 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
     Without either, or without a deployed service, PostgreSQL recovers at its first start.
     Raises BackupFailed if a replay fails, OSError.
     """
-    servers = {
-        path: server for path, server in databases.find_servers(restored.data).items() if logins.has_logins(server)
-    }
+    servers = {path: server for path, server in find_servers(restored.data).items() if server.logins}
     recovering = [] if restored.dump is not None else _reserve_timelines(target, snapshot, restored, servers)
     is_needed = bool(servers) and (restored.recovery is not None or sets_logins)
     service = isolated.database_service(target) if is_needed else None
@@ -72,11 +69,11 @@ def prepare_database(target: Target, snapshot: BackupSnapshot, restored: Restore
 
 
 def _reserve_timelines(
-    target: Target, snapshot: BackupSnapshot, restored: Restored, servers: Mapping[str, Server]
+    target: Target, snapshot: BackupSnapshot, restored: Restored, servers: Mapping[str, Engine]
 ) -> list[DataDirectory]:
     """Return the data directories that can begin a timeline, after telling them which ones are taken."""
     fork = () if restored.recovery is None else (restored.recovery.timeline, restored.recovery.forked_at)
-    found = (DataDirectory(restored.data, path, *fork) for path, server in servers.items() if server is POSTGRES)
+    found = (DataDirectory(restored.data, path, *fork) for path, server in servers.items() if server.stream)
     recovering = [directory for directory in found if directory.can_recover]
     for directory in recovering:
         directory.reserve_timelines(snapshot.last_timeline, [*replaced_contents(target.path), target.path])
@@ -84,6 +81,8 @@ def _reserve_timelines(
 
 
 def _start(database: _Database, service: Instance, recovery: Recovery | None, former_user: str | None) -> StagedNotes:
+    server_logins = database.server.logins
+    assert server_logins is not None
     notes = StagedNotes()
     first = None if recovery is None else read_control(database.volume, database.directory)
 
@@ -94,13 +93,13 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
         if former_user is not None:
             try:
                 _await_connections(database, container)
-                notes = StagedNotes(logins=logins.set_logins(database.target, container, database.server, former_user))
+                notes = StagedNotes(logins=logins.set_logins(database.target, container, server_logins, former_user))
             except ManorError as error:
                 notes = StagedNotes(login_failure=str(error))
 
-    variables = ISOLATED_VARIABLES if database.recovers else {}
-    if database.server is MYSQL:
-        variables = logins.mysql_variables(database.target, service, database.directory)
+    variables = logins.open_file_variables(database.target, service, database.directory, server_logins)
+    if database.recovers:
+        variables |= ISOLATED_VARIABLES
     # Its health check may need the very password, or another service.
     config = replace(service.container, readiness=None, health=None, environ={**service.container.environ, **variables})
     log = database.volume.parent.with_name("server.log")
@@ -109,7 +108,7 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
             directory = DataDirectory(database.volume, database.directory, 0 if recovery is None else recovery.timeline)
             stack.enter_context(directory.recovering_in_isolation())
         if former_user is not None:
-            stack.enter_context(logins.without_authentication(database.volume, database.directory, database.server))
+            stack.enter_context(logins.without_passwords(database.volume, database.directory, server_logins))
         unchecked = replace(service, container=config)
         failure = isolated.try_service(database.target, unchecked, database.volume.parent, log, use)
     if failure is None:
@@ -156,18 +155,16 @@ def _has_tablespace(data: Path, path: str) -> bool:
 
 
 def _await_connections(database: _Database, container: Record) -> None:
-    ping = shell_command(shell_script("postgres_ping" if database.server is POSTGRES else "mysql_ping"))
     started_at = time.monotonic()
     while True:
-        has_started = _runs_on_it(database, container) and not databases.is_starting(container)
-        if has_started and inside.run(database.target, container, ping, within_s=60).status != 1:
+        is_running = _runs_on_it(database, container)  # without authentication, a server may have no port
+        if is_running and databases.takes_connections(database.target, container, database.server, is_listening=False):
             return
         _pause(database, container, started_at, isolated.HEALTHY_WITHIN_S)
 
 
 def _runs_on_it(database: _Database, container: Record) -> bool:
-    directories = (server.directory_below(database.volume) for server in running_servers(container))
-    return database.directory in directories
+    return any(server.directory == database.directory for server in databases.servers_on(database.volume, [container]))
 
 
 def _pause(database: _Database, container: Record, started_at: float, within_s: float) -> None:

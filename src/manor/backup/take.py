@@ -108,7 +108,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         size=Volume(target.path).size(),
         release=release_of_data(target.schedule, key),
         logins=deployed.digest,
-        login=deployed.postgres_user,
+        login=deployed.superuser,
     )
 
 

@@ -21,7 +21,7 @@ from typing import Final
 from manor.backup.continuous import wal_files
 from manor.backup.continuous.model import segment_name
 from manor.backup.continuous.wal_files import HISTORY_NAME, SEGMENT_NAME, Control, opened_directory
-from manor.backup.databases import POSTGRES, find_servers
+from manor.databases.survey import find_servers
 from manor.kernel.files import remove_tree
 
 ISOLATED_VARIABLES: Final = {"POSTGRESQL_PERFORM_RESTORE": "yes"}  # or Bitnami's image deletes the request
@@ -212,4 +212,4 @@ def _history_line(timeline: int, ended_at: int) -> str:
 
 def _other_databases(contents: Sequence[Path]) -> Iterator[tuple[Path, str]]:
     for content in filter(Path.exists, contents):
-        yield from ((content, directory) for directory, server in find_servers(content).items() if server is POSTGRES)
+        yield from ((content, directory) for directory, server in find_servers(content).items() if server.stream)

@@ -28,9 +28,9 @@ from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
+from manor.databases.engines import RABBITMQ, servers_in
 from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.model.allowances import Allowances
-from manor.volumes.engines import RABBITMQ, servers_in
 from manor.volumes.path_volumes import volume_for, volume_names
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})

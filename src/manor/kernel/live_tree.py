@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from manor.kernel.files import closing_fd
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.kernel.rooted_paths import Root, open_beneath_no_symlinks
 
 _NOT_THERE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 
@@ -28,7 +28,7 @@ def walk_tree(top: int) -> Iterator[tuple[str, os.stat_result]]:
 
 
 @contextlib.contextmanager
-def opened_path(top: int, path: str) -> Iterator[int | None]:
+def opened_path(top: Root, path: str) -> Iterator[int | None]:
     """Yield an O_PATH descriptor, or None if the path is missing or leads through a symlink."""
     try:
         fd = open_beneath_no_symlinks(top, path, os.O_PATH | os.O_NOFOLLOW)
@@ -42,7 +42,7 @@ def opened_path(top: int, path: str) -> Iterator[int | None]:
 
 
 @contextlib.contextmanager
-def opened_file(top: int, path: str) -> Iterator[int | None]:
+def opened_file(top: Root, path: str) -> Iterator[int | None]:
     """Yield a descriptor for reading, or None unless the path is a regular file."""
     with opened_path(top, path) as found:
         if found is None or not os.path.isfile(found):

@@ -1,6 +1,7 @@
 """The shell scripts that manor runs in containers, and on nodes, where it may be missing or of any release.
 
 A script's text is sent with each command, and values are its arguments. Its first line only informs shellcheck.
+Those of a database engine are beside its file in `databases/`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from typing import Final
 from manor.features import OLDER_RELEASES
 
 # Read at once: `manor setup` on a node replaces the package that it runs from.
-_SOURCES: Final = {file.stem: file.read_text() for file in Path(__file__).parent.glob("[!.]*.sh")}
+_DIRECTORIES: Final = (Path(__file__).parent, Path(__file__).parent.with_name("databases"))
+_SOURCES: Final = {file.stem: file.read_text() for directory in _DIRECTORIES for file in directory.glob("[!.]*.sh")}
 
 
 @functools.cache

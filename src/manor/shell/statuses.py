@@ -1,4 +1,4 @@
-"""Exit statuses of the scripts that run in a database's container; see `database_prelude.sh`."""
+"""Exit statuses of the scripts that run in a database's container; see `databases/database_prelude.sh`."""
 
 from __future__ import annotations
 

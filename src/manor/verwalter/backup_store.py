@@ -16,6 +16,7 @@ from typing import BinaryIO, Final
 import aiohttp
 
 from manor.config.errors import ManorError
+from manor.databases.dump_check import DumpCheck
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -26,7 +27,6 @@ from manor.trust.keys import PurposeKeys
 from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
-from manor.volumes.dump_check import DumpCheck
 
 CHUNK_BYTES: Final = 2 << 20
 CHUNK_WITHIN_S: Final = 60.0

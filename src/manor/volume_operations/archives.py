@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.volumes.dump_check import is_postgres_archive
+from manor.databases.postgres import is_postgres_archive
 
 _UNREADABLE: Final = (tarfile.TarError, gzip.BadGzipFile, EOFError, zlib.error)
 

@@ -17,6 +17,7 @@ from typing import IO, Final
 from manor.client import changes
 from manor.client.wait import WaitFailed, retry
 from manor.config.errors import ManorError
+from manor.databases.dump_check import DumpCheck
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
 from manor.model.cluster_actions import NoteVolumeSave
@@ -26,7 +27,6 @@ from manor.volume_operations.lookup import fetch_inventory, find_volume, live_no
 from manor.volume_operations.node_streams import Watch, write_locally
 from manor.volume_operations.verify import warn_unless_ready, working_services
 from manor.volumes.capture import CaptureFailed, capture, dump_arguments
-from manor.volumes.dump_check import DumpCheck
 
 BACKUPS_DIR: Final = "/var/lib/verwalter/backups"
 

@@ -16,8 +16,8 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
+from manor.databases.dump_check import DumpCheck, IncompleteDump
 from manor.shell import shell_script
-from manor.volumes.dump_check import DumpCheck, IncompleteDump
 
 SILENCE_MAX_S: Final = 3600.0  # a dump that hangs holds up the backups of every project on its node
 _WATCH_EVERY_S: Final = 5.0

@@ -12,7 +12,7 @@ class Store(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The files from which a server loads its data.
 
     Attributes:
-        engine: a name in `engines.py`.
+        engine: a name in `databases/engines.py`.
         volume: its name, or the mount point of a host directory.
         mounted: the directory of the node that the container mounts.
         directory: the data directory, relative to that.

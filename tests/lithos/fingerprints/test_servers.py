@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from manor.databases.schema import MIGRATION_TABLES
 from manor.kernel.files import write_whole
-from manor.lithos.fingerprints.schema import MIGRATION_TABLES
 from manor.model.data_observation import DataRequest
 from manor.model.network.service_map import ServiceMap
 from manor.shell import shell_command, shell_script

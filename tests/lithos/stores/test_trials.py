@@ -162,8 +162,7 @@ class Node:
         return self.run(" && ".join(f"redis-cli -e {command}" for command in commands))
 
 
-@pytest.fixture
-def node(machine, images):
+def start_node(machine, images):
     machine.write_master(**{"services-file": str(machine.root / "services.json")})
     machine.default_sandbox(network="bridged")
     sandbox = json.loads((machine.root / "default-sandbox.yaml").read_text().replace("@{role}", "shop"))
@@ -177,6 +176,11 @@ def node(machine, images):
     machine.start()
     wait_until(machine.status)
     return Node(machine)
+
+
+@pytest.fixture
+def node(machine, images):
+    return start_node(machine, images)
 
 
 def test_redis_keeps_its_snapshot_through_every_change_that_would_ignore_it(node):

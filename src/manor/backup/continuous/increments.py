@@ -14,13 +14,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup import methods, redis, take
+from manor.backup import methods, take
 from manor.backup.continuous.repository import INCREMENT_TAG
-from manor.backup.databases import POSTGRES, find_servers
+from manor.backup.databases import find_memory_server
 from manor.backup.model import BackupFailed, BackupSnapshot, Target
 from manor.backup.node import Node, now_ms
 from manor.backup.paused_copy import CannotCopy, is_settled
 from manor.backup.sets import FILES
+from manor.databases.survey import find_servers
 from manor.kernel.files import remove_tree, write_whole
 from manor.model.backup_status import UNSAFE
 from manor.volumes.pin import VolumePin
@@ -69,15 +70,15 @@ def back_up_changes(
     file = node.directory_of(key) / _STATE_FILE
     with take.working_on(node, key, wait=is_last) as work:
         target = node.target(key)
-        if is_streamable and POSTGRES in find_servers(target.path).values():
+        if is_streamable and any(engine.stream for engine in find_servers(target.path).values()):
             return Increment()
         state = _read_state(file)
         pin = target.schedule.pins.get(key)
         if pin is not None and state.last is not None and state.last.generation < pin.generation:
             state = _back_up_replaced(node, target, pin, state, work)
             write_whole(file, msgspec.json.encode(state))
-        if (pid := redis.find_server(target)) is not None and not redis.has_append_only_file(pid):
-            redis.save(target, pid, only_changes=True)
+        if (in_memory := find_memory_server(target)) is not None:
+            in_memory.save(target, only_changes=True)
         fingerprint = _fingerprint(node, target, pin)
         method = ""
         if is_last or is_lost or fingerprint != state.fingerprint or not fingerprint:

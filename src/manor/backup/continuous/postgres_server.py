@@ -6,10 +6,11 @@ from dataclasses import dataclass
 
 from manor.backup import dumps
 from manor.backup.continuous import wal_files
-from manor.backup.databases import POSTGRES, is_single_user
+from manor.backup.databases import servers_on
 from manor.backup.inside import containers_using
 from manor.backup.model import Target
-from manor.backup.split_databases import outside_parts
+from manor.backup.split_databases import find_outside_parts
+from manor.databases.postgres import is_single_user
 from manor.lithos.databases.running import running_servers
 from manor.lithos.formats.state import Record
 from manor.shell.statuses import NO_SHELL, UNAVAILABLE
@@ -32,7 +33,7 @@ def find_server(target: Target) -> PostgresServer | None:
         if container.scratch:
             continue
         for process in running_servers(container):
-            directory = process.directory_below(target.path) if process.engine.name == POSTGRES.name else None
+            directory = process.directory_below(target.path) if process.engine.stream else None
             if directory is None or is_single_user(process.pid):
                 continue
             if (control := wal_files.read_control(target.path, directory)).is_in_production:
@@ -51,7 +52,7 @@ def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
         raise CannotStream("PostgreSQL is older than version 11; upgrade it")
     if not server.control.has_full_page_writes:
         raise CannotStream("`full_page_writes` is off; turn it on")
-    if parts := outside_parts(target.path, {server.directory: POSTGRES}, [server.container]):
+    if parts := find_outside_parts(target.path, servers_on(target.path, [server.container])):
         raise CannotStream(f"the database keeps {parts[0]} outside this volume; move it inside")
     if (other := dumps.file_beside(target.path, server.directory)) is not None:
         remedy = "delete that if it is unused, or give the database a volume of its own"

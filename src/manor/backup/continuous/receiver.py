@@ -18,11 +18,12 @@ from manor.backup.continuous import wal_files
 from manor.backup.continuous.spool import Spool
 from manor.backup.model import Target
 from manor.config.program_errors import last_errors
+from manor.databases.postgres import POSTGRES
 from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.lithos.formats.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX
-from manor.shell import shell_command, shell_script
+from manor.shell import shell_command
 
 _PARTIAL: Final = ".partial"
 _BLOCK_BYTES: Final = 1 << 20
@@ -57,7 +58,7 @@ class Receiver:
             kept.callback(os.close, self._output)
             given.callback(os.close, writer)
             os.set_blocking(self._output, False)
-            words = shell_command(shell_script("postgres_receive_wal"))
+            words = shell_command(POSTGRES.stream)
             self._connection = kept.enter_context(inside.start(target, container, words, [inbox, writer, writer]))
             self._opened = kept.pop_all()
 

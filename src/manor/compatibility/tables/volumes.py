@@ -3,7 +3,16 @@
 from manor.compatibility.changes import Changes
 
 CHANGES = Changes(
+    modules={
+        "volumes.database_files": "compatibility.retired.databases",
+        "volumes.dump_check": "databases.dump_check",
+        "volumes.engines": "databases.engines",
+    },
     names={
+        "volumes.database_files:SQLITE_HEADER": "databases.sqlite:SQLITE_HEADER",
+        "volumes.database_files:find_sqlite_files": "databases.sqlite:find_sqlite_files",
+        "volumes.database_files:find_data_directories": "databases.survey:find_servers",
+        "volumes.database_files:table_sizes": "databases.survey:table_sizes",
         "volumes.mounts:per_node_volumes": "compatibility.retired.release_readers:per_node_volumes",
         "volumes.mounts:read_mounts": "compatibility.retired.release_readers:read_mounts",
         "volumes.mounts:read_only_volumes": "compatibility.retired.release_readers:read_only_volumes",
@@ -17,7 +26,6 @@ CHANGES = Changes(
         "volumes.policy.replication:ReplicationStages": "verwalter.scheduler.roles.replication_round:ReplicationStages",
     },
     dataclasses=[
-        "volumes.engines:Engine",
         "volumes.mounts:ServiceMounts",
         "volumes.policy.facts:RoleFacts",
         "volumes.policy.facts:Service",

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from manor.compose.parser.model import Project
+from manor.databases.engines import LOGIN_VARIABLES
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
 from manor.findings import Finding, Severity
@@ -18,7 +19,6 @@ from manor.lithos.databases.servers import data_paths, databases_started_by, pat
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.formats.container import ContainerConfig, DataVolume, Secret, SecretFile
 from manor.model.release import ReleaseSpec
-from manor.volumes.engines import LOGIN_VARIABLES
 from manor.volumes.mounts import VolumeMount
 
 T = TypeVar("T")

@@ -10,13 +10,15 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+from manor.databases.capabilities import Engine
+from manor.databases.engines import SERVERS
 from manor.kernel import cgroups
 from manor.kernel.mounts import read_mounts
 from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
 from manor.lithos.formats.state import Record
-from manor.volumes.engines import REDIS, SERVERS, Engine
 
 _OPEN_FILES: Final = [(engine, re.compile(rf"/({engine.open_file})\Z")) for engine in SERVERS if engine.open_file]
+_MEMORY_THREADS: Final = {thread for engine in SERVERS if engine.memory for thread in engine.threads}
 _READ_WRITE: Final = 0o600  # the mode of such a descriptor's link in /proc
 
 
@@ -57,8 +59,8 @@ def memory_servers_among(pids: Iterable[int]) -> Iterator[RunningServer]:
     """Yield the servers that keep their data in memory. Of other processes, it reads only the names of threads."""
     for pid in pids:
         with contextlib.suppress(OSError):  # it has exited
-            if not _thread_names(Path(f"/proc/{pid}")).isdisjoint(REDIS.threads):
-                yield from (server for server in _observe(pid) if server.engine is REDIS)
+            if not _thread_names(Path(f"/proc/{pid}")).isdisjoint(_MEMORY_THREADS):
+                yield from (server for server in _observe(pid) if server.engine.memory)
 
 
 def _observe(pid: int) -> Iterator[RunningServer]:
@@ -103,7 +105,7 @@ def _shows_signs(proc: Path, engine: Engine, threads: set[str]) -> bool:
     if threads.isdisjoint(engine.threads):
         return False
     title = (proc / "cmdline").read_bytes()
-    return b"[sentinel]" not in title and b"--sentinel" not in title  # the same program, without data
+    return not any(word.encode() in title for word in engine.without_data)
 
 
 def _thread_names(proc: Path) -> set[str]:

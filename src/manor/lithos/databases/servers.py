@@ -10,13 +10,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from manor.databases.capabilities import Engine
+from manor.databases.engines import SERVERS
 from manor.lithos.databases.commands import Command, ReadScript, commands_run_by
-from manor.lithos.databases.redis_settings import loaded_path
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
-from manor.volumes.engines import REDIS, SERVERS, Engine
 
 _BY_PROGRAM: Final = {program: server for server in SERVERS for program in (*server.programs, *server.launchers)}
-_WITHOUT_DATA: Final = frozenset({"--version", "-V", "--help", "--describe-config", "--sentinel"})
+_WITHOUT_DATA: Final = frozenset({"--version", "-V", "--help", "--describe-config"})
 
 
 class Database(Struct, frozen=True):
@@ -62,8 +62,7 @@ def databases_started_by(command: Command, volumes: Mapping[str, Volume], read: 
 def data_paths(command: Command, read: ReadScript) -> Iterator[PurePosixPath]:
     """Yield the paths in a container from which the servers that its command names load their data."""
     for server, inner in _server_commands(command, read):
-        written = loaded_path(inner, read) if server is REDIS else _data_directory(server, inner)
-        path = _absolute(written, inner)
+        path = _absolute(_loaded_path(server, inner, read), inner)
         if path is not None:
             yield path
 
@@ -72,7 +71,7 @@ def _server_commands(command: Command, read: ReadScript) -> Iterator[tuple[Engin
     for written in commands_run_by(command, read):
         inner = _with_implied_program(written, read)
         server = _BY_PROGRAM.get(inner.program)
-        if server is not None and _opens_data(inner):
+        if server is not None and _opens_data(server, inner):
             yield server, inner
 
 
@@ -94,10 +93,16 @@ def _absolute(written: str | None, command: Command) -> PurePosixPath | None:
     return PurePosixPath(posixpath.normpath(posixpath.join(command.workdir, written)))
 
 
-def _opens_data(command: Command) -> bool:
-    if command.program == "pg_ctl":
-        return "start" in command.words or "restart" in command.words
-    return _WITHOUT_DATA.isdisjoint(command.words)
+def _opens_data(server: Engine, command: Command) -> bool:
+    if server.launch_verbs and command.program in server.launchers:
+        return any(verb in command.words for verb in server.launch_verbs)
+    return _WITHOUT_DATA.union(server.without_data).isdisjoint(command.words)
+
+
+def _loaded_path(server: Engine, command: Command, read: ReadScript) -> str | None:
+    if server.memory is None:
+        return _data_directory(server, command)
+    return server.memory.loaded_path(command.words[1:], lambda path: read(posixpath.join(command.workdir, path)))
 
 
 def _data_directory(server: Engine, command: Command) -> str:

@@ -20,13 +20,14 @@ from typing import Final, NamedTuple
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.databases.engines import SERVERS
+from manor.databases.schema import Unobservable
+from manor.databases.sqlite import sqlite_fingerprint
 from manor.kernel.files import closing_fd, write_whole
 from manor.kernel.live_tree import opened_path
 from manor.lithos.databases.running import RunningServer, servers_among
 from manor.lithos.fingerprints.outside import describe_data_use, uses_outside_database
-from manor.lithos.fingerprints.schema import Unobservable
 from manor.lithos.fingerprints.servers import ServerBusy, server_fingerprint
-from manor.lithos.fingerprints.sqlite import sqlite_fingerprint
 from manor.lithos.fingerprints.volume_scan import (
     SCAN_WITHIN_S,
     Listing,
@@ -39,12 +40,9 @@ from manor.lithos.fingerprints.volume_scan import (
 from manor.lithos.fingerprints.writers import Processes, WriterLog
 from manor.lithos.stores.usage import one_process_each
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
-from manor.volumes.engines import RABBITMQ, REDIS, SERVERS
 
 _FILE_CLOCK_LAG_NS: Final = 20 * 10**6
 _SQLITE_FILES_MAX: Final = 20
-# Caches and queues, which have no schema to migrate.
-_SCHEMALESS: Final = (REDIS, RABBITMQ)
 
 
 class Container(NamedTuple):
@@ -253,7 +251,7 @@ def _find_unserved(
 ) -> Iterator[DataObservation]:
     """Name a volume's data directories that no server has open."""
     for path, engine in scan.directories.items():
-        if engine in SERVERS and engine not in _SCHEMALESS and not _is_served(top, path, running):
+        if engine in SERVERS and not engine.is_schemaless and not _is_served(top, path, running):
             yield DataObservation(unobserved=f"no server runs on the data of {engine.name} in `{name}`")
 
 
@@ -303,7 +301,7 @@ def _observe_container(
         yield DataObservation(data_sign=f"{service} {use}")
     if uses_outside_database(container.pids, project.own_hosts):
         yield DataObservation(unobserved=f"{service} uses a database that manor cannot observe")
-    engines = [server.engine.name for server in servers if server.engine not in _SCHEMALESS]
+    engines = [server.engine.name for server in servers if not server.engine.is_schemaless]
     if len(engines) > 1:
         yield DataObservation(unobserved=f"{service} runs several database servers")
     for engine in engines[:1]:

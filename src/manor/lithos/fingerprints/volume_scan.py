@@ -12,12 +12,14 @@ from typing import Final
 
 import msgspec
 
+from manor.databases.capabilities import Engine
+from manor.databases.engines import directory_owner, servers_in
+from manor.databases.schema import Unobservable
+from manor.databases.sqlite import SQLITE_HEADER
 from manor.kernel.files import closing_fd
 from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.fingerprints.schema import Unobservable
-from manor.lithos.instance.database_files import is_sqlite_header, looks_like_database
-from manor.volumes.engines import Engine, directory_owner, servers_in
+from manor.lithos.instance.database_files import looks_like_database
 
 SCAN_WITHIN_S: Final = 4.0
 _QUIET_AFTER_NS: Final = 4 * 10**9
@@ -126,7 +128,7 @@ def _add_file(scan: VolumeScan, top: int, path: str, status: os.stat_result) -> 
     if status.st_size % _PAGE_BYTES_MIN == 0 or looks_like_database(path, b""):
         with opened_file(top, path) as file:
             header = b"" if file is None else os.read(file, _HEADER_BYTES)
-    if is_sqlite_header(header):
+    if header.startswith(SQLITE_HEADER):
         scan.sqlite.append(path)
     elif looks_like_database(path, header):
         scan.other_store = path

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import itertools
 import os
 import posixpath
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -13,29 +12,25 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
+from manor.databases.capabilities import Engine
+from manor.databases.engines import SERVERS, memory_of, servers_named
+from manor.databases.files import list_entries
+from manor.databases.sources import Source, find_miss
+from manor.databases.survey import current_in, survey
 from manor.delivery.layers import locate
 from manor.kernel.files import closing_fd
-from manor.kernel.live_tree import opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command, ReadScript
-from manor.lithos.databases.servers import Database, databases_started_by, is_shared_and_writable, path_in_image
+from manor.lithos.databases.servers import databases_started_by, is_shared_and_writable, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import DataVolume, Volume
 from manor.lithos.validation.results import Instance, PlannedVolume
 from manor.volumes.disk.unopened import is_unopened, mark_opened
-from manor.volumes.engines import POSTGRES, REDIS, SERVERS, Engine, servers_in
 
 ANY_SERVER: Final = ""  # in the claim on a whole mount
 _ListCommands = Callable[[Command, ReadScript], Iterator[Command]]
-
-_DEPTH_MAX: Final = 3  # of a data directory in its volume, as in postgres/18/docker
-_DIRECTORIES_MAX: Final = 200  # searched in a volume, which may hold millions of uploads
-_ENTRIES_MAX: Final = 500  # read of each
-_RDB_CHECKERS: Final = ("redis-check-rdb", "valkey-check-rdb", "keydb-check-rdb")
-_DEBIAN_POSTGRES: Final = "/usr/lib/postgresql"  # its versions are in no PATH
 
 
 class Claim(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,14 +76,15 @@ def find_claims(
     read = partial(_read_file, volumes, image)
     commands = list_commands(command, read)
     started = [database for inner in commands for database in databases_started_by(inner, volumes, read)]
-    claims = [_claim(database, mounts[database.mount_point], is_certain=True) for database in started]
+    claims = [_claim(one.server, mounts[one.mount_point], one.below, is_certain=True) for one in started]
     others = [server for server in SERVERS if all(database.server != server for database in started)]
     for planned in shared:
         top = _host_directory(planned, ".")
         claims.append(Claim(server=ANY_SERVER, directory=top, volume=_volume_name(planned), is_certain=False))
-        for database in _stored_databases(planned, others):
-            programs = _programs_in_image(database.server, image, command)
-            claims.append(_claim(database, planned, is_certain=False, programs=programs))
+        base, mounted = _source(planned)
+        with contextlib.suppress(OSError):
+            for server, below, _ in survey(base, others, beneath=mounted, is_quick=True):
+                claims.append(_claim(server, planned, below, programs=_programs_in_image(server, image, command)))
     return list(dict.fromkeys(claims))
 
 
@@ -113,7 +109,8 @@ def has_program(image: Path, path: str) -> bool:
 def checker_paths(program: str) -> list[str]:
     """Return where a covered server stays available, under the names that make it only read a file."""
     name = posixpath.basename(program)
-    return [f"/.manor/tools/{name}/{checker}" for checker in _RDB_CHECKERS] if name in REDIS.programs else []
+    memories = (server.memory for server in SERVERS if server.memory and name in server.programs)
+    return [f"/.manor/tools/{name}/{checker}" for memory in memories for checker in memory.checkers]
 
 
 def has_restored_volume(instance: Instance) -> bool:
@@ -123,7 +120,7 @@ def has_restored_volume(instance: Instance) -> bool:
 
 def require_restored_database(instance: Instance, claims: Collection[Claim]) -> None:
     """Raise StartRefused if a server would create an empty database beside the one that was just restored or loaded."""
-    certain = [claim for claim in claims if claim.is_certain and claim.server != REDIS.name]  # its config may differ
+    certain = [claim for claim in claims if claim.is_certain and not memory_of(claim.server)]  # its config may differ
     for planned in instance.volumes:
         if not isinstance(planned.volume, DataVolume) or planned.host is None:
             continue
@@ -132,26 +129,22 @@ def require_restored_database(instance: Instance, claims: Collection[Claim]) -> 
         top = Path(base, planned.host.beneath)
         if not own or not is_unopened(top.resolve()):
             continue
-        whole = replace(planned, volume=DataVolume(name=planned.volume.name))
-        servers = [server for server in SERVERS if server.name == own[0].server]
-        stored = {database.below for database in _stored_databases(whole, servers)}
-        wanted = {os.path.relpath(claim.directory, top) for claim in own}
-        if stored and stored.isdisjoint(wanted):
+        stored = current_in(survey(top, servers_named(own[0].server)))
+        wanted = sorted(os.path.relpath(claim.directory, top) for claim in own)
+        misses = [find_miss(Source(own[0].server, directory), stored) for directory in wanted]
+        if stored and all(misses):
             raise StartRefused(
-                f"{own[0].server} would start empty in {min(wanted)!a} of the volume `{own[0].volume}`, whose restored"
-                f" database is in {min(stored)!a}; deploy with that data directory, or move it with `manor run`"
+                f"{own[0].server} would start empty in {wanted[0]!a} of the volume `{own[0].volume}`, whose restored"
+                f" database is in {min(dict(stored))!a}; deploy with that data directory, or move it with `manor run`"
             )
         mark_opened(top.resolve())
 
 
-def _claim(database: Database, planned: PlannedVolume, *, is_certain: bool, programs: tuple[str, ...] = ()) -> Claim:
-    return Claim(
-        server=database.server.name,
-        directory=_host_directory(planned, database.below),
-        volume=_volume_name(planned),
-        is_certain=is_certain,
-        programs=programs,
-    )
+def _claim(
+    server: Engine, planned: PlannedVolume, below: str, *, is_certain: bool = False, programs: tuple[str, ...] = ()
+) -> Claim:
+    directory, volume = _host_directory(planned, below), _volume_name(planned)
+    return Claim(server=server.name, directory=directory, volume=volume, is_certain=is_certain, programs=programs)
 
 
 def _host_directory(planned: PlannedVolume, below: str) -> str:
@@ -180,37 +173,14 @@ def _read_file(volumes: Mapping[str, Volume], image: Path, path: str) -> bytes |
     return None
 
 
-def _stored_databases(planned: PlannedVolume, servers: Collection[Engine]) -> Iterator[Database]:
-    """Yield the data directories near the top of a mount. No symlink is followed."""
-    base, mounted = _source(planned)
-    waiting = [PurePosixPath()]
-    for below in itertools.islice(waiting, _DIRECTORIES_MAX):
-        entries = _list_directory(base, str(mounted / below))
-        found = [server for server in servers_in(entries) if not server.is_scratch(str(below))]
-        yield from (Database(server, planned.mount_point, str(below)) for server in found if server in servers)
-        is_database = any(server.owns_directory for server in found)
-        if not is_database and len(below.parts) < _DEPTH_MAX and len(waiting) < _DIRECTORIES_MAX:
-            waiting.extend(below / name for name, is_directory in entries.items() if is_directory)
-
-
-def _list_directory(base: str, path: str) -> dict[str, bool]:
-    """Return the first names in a directory, and whether each is a directory. A missing one has none."""
-    with contextlib.suppress(OSError), closing_fd(os.open(base, os.O_PATH)) as top, opened_path(top, path) as found:
-        if found is not None and os.path.isdir(found):
-            with os.scandir(f"/proc/self/fd/{found}") as entries:
-                first = itertools.islice(entries, _ENTRIES_MAX)
-                return {entry.name: entry.is_dir(follow_symlinks=False) for entry in first}
-    return {}
-
-
 def _programs_in_image(server: Engine, image: Path, command: Command) -> tuple[str, ...]:
     """Return one path for each file of the image that has a usual name of this server."""
     paths = [path for program in server.programs for path in command.paths_of(program)]
-    if server is POSTGRES:
+    if server.versions:
         with contextlib.suppress(OSError):
-            layer, inside = locate(image, _DEBIAN_POSTGRES)
-            versions = _list_directory(str(layer), inside.lstrip("/"))
-            paths += [f"{_DEBIAN_POSTGRES}/{version}/bin/postgres" for version in versions]
+            layer, inside = locate(image, server.versions)
+            versions = list_entries(layer, inside.lstrip("/"))
+            paths += [f"{server.versions}/{version}/bin/{server.programs[0]}" for version in versions]
     by_inode: dict[int, str] = {}
     for path in paths:
         if (inode := _inode_of_file(image, path)) is not None:

@@ -11,9 +11,10 @@ import posixpath
 import struct
 from typing import Final
 
-from manor.kernel.live_tree import opened_file, opened_path
-from manor.volumes.database_files import SQLITE_HEADER
-from manor.volumes.engines import directory_owner
+from manor.databases.engines import directory_owner
+from manor.databases.files import list_entries
+from manor.databases.sqlite import SQLITE_HEADER
+from manor.kernel.live_tree import opened_file
 
 _HEADER_BYTES: Final = 32
 _SIGNATURES: Final = (  # offset and bytes
@@ -54,9 +55,7 @@ class Databases:
 
     def _is_database_directory(self, path: str) -> bool:
         if path not in self._has_marker:
-            with opened_path(self._top, path) as fd:
-                names = os.listdir(f"/proc/self/fd/{fd}") if fd is not None and os.path.isdir(fd) else []
-            self._has_marker[path] = directory_owner(names) is not None
+            self._has_marker[path] = directory_owner(list_entries(self._top, path, None)) is not None
         return self._has_marker[path]
 
     def _is_main_file(self, path: str) -> bool:
@@ -75,10 +74,6 @@ class Databases:
 def looks_like_database(path: str, header: bytes) -> bool:
     """Return whether a file's name or first bytes say so. An empty or encrypted database has no signature."""
     return path.lower().endswith(_EXTENSIONS) or any(header.startswith(magic, at) for at, magic in _SIGNATURES)
-
-
-def is_sqlite_header(header: bytes) -> bool:
-    return header.startswith(SQLITE_HEADER)
 
 
 def _is_text(start: bytes) -> bool:

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from manor.databases import redis
+from manor.databases.capabilities import Memory
 from manor.kernel import cgroups, process
 from manor.lithos.databases.running import RunningServer, memory_servers_among
 from manor.lithos.formats.killed_servers import write_killed_server
@@ -27,7 +28,6 @@ from manor.volumes.presence import read_own_volumes
 from manor.volumes.unsaved import KilledServer
 
 SCRIPT_ENDS_WITHIN_S: Final = 0.2  # after its server, before it gets the stop signal
-_SNAPSHOT_IN_PROGRESS: Final = re.compile(r"temp-[0-9]+\.rdb")
 _FREE_BYTES_MIN: Final = 1 << 20
 
 
@@ -38,6 +38,7 @@ class MemoryServer:
     pid: int
     start_time: int
     volume: str
+    memory: Memory = redis.MEMORY
 
     @property
     def is_alive(self) -> bool:
@@ -45,28 +46,21 @@ class MemoryServer:
 
     @property
     def is_saving(self) -> bool:
-        return any(map(_SNAPSHOT_IN_PROGRESS.fullmatch, self._open_files()))
+        return self.memory.is_saving(self.pid)
 
     @property
     def logs_every_write(self) -> bool:
         """Return whether a kill would lose nothing: it has an append-only file, and the space to write it."""
-        try:
+        with contextlib.suppress(OSError):  # it has exited
             disk = os.statvfs(f"/proc/{self.pid}/cwd")
-        except OSError:
-            return False
-        has_space = disk.f_bavail * disk.f_frsize >= _FREE_BYTES_MIN and not disk.f_flag & os.ST_RDONLY
-        return has_space and any(name.endswith(".aof") and not name.startswith("temp-") for name in self._open_files())
+            has_space = disk.f_bavail * disk.f_frsize >= _FREE_BYTES_MIN and not disk.f_flag & os.ST_RDONLY
+            return has_space and self.memory.has_log(self.pid)
+        return False
 
     def terminate(self) -> None:
         with contextlib.suppress(ProcessLookupError), open(os.pidfd_open(self.pid), "rb") as pidfd:
             if self.is_alive:
                 signal.pidfd_send_signal(pidfd.fileno(), signal.SIGTERM)
-
-    def _open_files(self) -> Iterator[str]:
-        with contextlib.suppress(OSError):  # it has exited
-            for link in Path(f"/proc/{self.pid}/fd").iterdir():
-                with contextlib.suppress(OSError):  # closed meanwhile
-                    yield link.readlink().name
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +81,9 @@ class MemoryServers:
             for server in _servers_in(record, self.layout):
                 tops = [top for top in directories if server.directory_below(top) is not None]
                 with contextlib.suppress(ProcessLookupError):
-                    if tops:
+                    if tops and (memory := server.engine.memory) is not None:
                         volume = directories[max(tops, key=len)]
-                        servers.append(MemoryServer(server.pid, process.start_time(server.pid), volume))
+                        servers.append(MemoryServer(server.pid, process.start_time(server.pid), volume, memory))
         return servers
 
     def volumes(self, record: Record) -> tuple[str, ...]:

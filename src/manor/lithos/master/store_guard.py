@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from manor.databases.engines import memory_of
 from manor.kernel import process
 from manor.lithos import events as e
 from manor.lithos.databases.running import running_servers
@@ -43,13 +44,12 @@ from manor.lithos.stores.usage import observe_stores, record_usage
 from manor.lithos.validation.results import DesiredState, Instance
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule import ENTRY_SUFFIX
-from manor.volumes.engines import REDIS
 from manor.volumes.stores import Store, Succession
 
 SERVER_WITHIN_S: Final = 60.0  # then the service may be ready without one
 _TRIAL_INTERVALS_S: Final = (0.02, 0.25)  # the first and the longest, while a container is held
 _USAGE_INTERVALS_S: Final = (0.2, 60.0)
-_REDIS_INTERVAL_S: Final = 3.0  # `CONFIG SET` changes the store of a running server, just before a deployment
+_MEMORY_INTERVAL_S: Final = 3.0  # `CONFIG SET` changes the store of a running server, just before a deployment
 _BACKOFF: Final = 1.2
 _ENTRY: Final = re.compile(f"(?P<service>.+){ENTRY_SUFFIX}")
 
@@ -205,8 +205,8 @@ class StoreGuard:
                     self._stores[record.name] = stores
                     stores_changed()
             interval_s = next(intervals)
-            if any(store.engine == REDIS.name for store in self._stores.get(record.name, ())):
-                interval_s = min(interval_s, _REDIS_INTERVAL_S)
+            if any(memory_of(store.engine) for store in self._stores.get(record.name, ())):
+                interval_s = min(interval_s, _MEMORY_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(has_changed.wait(), interval_s)
             del self._record_changes[record.id]

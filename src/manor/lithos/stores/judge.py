@@ -7,12 +7,12 @@ import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from manor.databases.engines import memory_of
 from manor.lithos.databases.running import RunningServer
-from manor.lithos.stores import redis
 from manor.lithos.stores.ledger import Expected, Trial
+from manor.lithos.stores.snapshots import SnapshotReads
 from manor.lithos.stores.trial import is_left_behind, loads_data
 from manor.lithos.stores.usage import one_process_each
-from manor.volumes.engines import REDIS
 
 
 @dataclass(slots=True)
@@ -25,7 +25,7 @@ class Judge:
     """
 
     trial: Trial
-    reads: redis.SnapshotReads | None
+    reads: SnapshotReads | None
     unused: Collection[str]
     found: set[str] = field(default_factory=set)
     is_loading: bool = False
@@ -58,14 +58,14 @@ class Judge:
                 if engine in self.found or not (name == engine or (is_overdue and self._replaces(name))):
                     continue
                 if is_left_behind(expected, self.unused):
-                    leftover = "" if name == REDIS.name else " (the new one is unused, and you can delete it)"
+                    leftover = "" if memory_of(name) else " (the new one is unused, and you can delete it)"
                     return f"{start}, but its data is in {_describe_data(expected)}{leftover}"
                 self.found.add(engine)
         return None
 
     def _replaces(self, engine: str) -> bool:
-        """Return whether a server of this engine is new to the service. Redis may just be its cache."""
-        return engine != REDIS.name and all(expected.store.engine != engine for expected in self.trial.expected)
+        """Return whether a server of this engine is new to the service. One in memory may just be its cache."""
+        return not memory_of(engine) and all(expected.store.engine != engine for expected in self.trial.expected)
 
     def close(self) -> None:
         if self.reads is not None:
@@ -73,12 +73,12 @@ class Judge:
 
 
 def _describe_start(server: RunningServer) -> str:
-    if server.engine is REDIS:
+    if server.engine.memory is not None:
         directory = ascii(os.readlink(f"/proc/{server.pid}/cwd"))[1:-1]
         if os.statvfs(f"/proc/{server.pid}/cwd").f_flag & os.ST_RDONLY:
-            return f"{REDIS.name} cannot save to {directory}, which is read-only"
-        kind = "append-only file" if redis.open_log(server.pid) else "snapshot"
-        return f"{REDIS.name} found no current {kind} in {directory}"
+            return f"{server.engine.name} cannot save to {directory}, which is read-only"
+        kind = "append-only file" if server.engine.memory.open_log(server.pid) else "snapshot"
+        return f"{server.engine.name} found no current {kind} in {directory}"
     place = f" in {ascii(os.readlink(f'/proc/{server.pid}/cwd'))[1:-1]}" if server.engine.enters_directory else ""
     return f"{server.engine.name} created a new database{place}"
 
@@ -86,5 +86,4 @@ def _describe_start(server: RunningServer) -> str:
 def _describe_data(expected: Expected) -> str:
     if expected.content is None:
         return expected.store.describe(node=expected.node)
-    name = expected.content.snapshot or expected.content.log.partition("/")[0]
-    return expected.store.describe(ascii(name)[1:-1])
+    return expected.store.describe(ascii(expected.content.entry)[1:-1])

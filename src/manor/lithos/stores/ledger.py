@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
+from manor.databases.files import Content
 from manor.kernel.files import write_whole
-from manor.lithos.stores.files import Content
 from manor.lithos.validation.results import HostPath
 from manor.volumes.stores import Store
 

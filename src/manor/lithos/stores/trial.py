@@ -1,6 +1,6 @@
 """The trial of a database's successor: does its server load data that was there before it started?
 
-1. `open_trial` lists the databases that the container can reach, and keeps Redis's snapshots from being overwritten.
+1. `open_trial` lists the databases that the container can reach, and keeps their snapshots from being overwritten.
 2. `loads_data` compares a running server with that list.
 3. `accept_trial` ends it. If the container exits first, `abandon_trial` restores the snapshots, and remembers what it
    has created, so that the next attempt does not take that for data.
@@ -14,28 +14,24 @@ import contextlib
 import os
 import posixpath
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Final
 
+from manor.databases.engines import SERVERS, memory_of, servers_named
+from manor.databases.files import Content, opened_directory
+from manor.databases.sources import Source, current_contents, find_miss
+from manor.databases.survey import read_contents, survey
 from manor.lithos.databases.running import RunningServer
-from manor.lithos.stores import redis
-from manor.lithos.stores.contents import current_contents, read_contents, search_contents
-from manor.lithos.stores.files import Content, opened_directory
+from manor.lithos.stores import snapshots
 from manor.lithos.stores.ledger import Existing, Expected, Ledger, Trial
 from manor.lithos.validation.results import HostPath
-from manor.volumes.engines import POSTGRES, REDIS
 from manor.volumes.stores import Store
-
-_LOADED_AFTER_S: Final = 0.05
 
 
 def find_data(store: Store, unused: Collection[str]) -> Content | None:
     """Return what a store on this node holds, or None if it is empty or gone."""
-    with opened_directory(store.mounted, store.directory) as top:
-        contents = [] if top is None else read_contents(top, with_redis=store.engine == REDIS.name)
-    contents = [content for content in contents if content.engine == store.engine]
+    contents = read_contents(store.mounted, store.directory, servers_named(store.engine))
     if store.log:
         contents = [content for content in contents if content.log == store.log]
-    elif store.engine == REDIS.name:
+    elif memory_of(store.engine):
         contents = current_contents(contents, unused)
     newest = max(contents, key=lambda content: content.changed_ns, default=None)
     return newest if newest is not None and newest.has_data else None
@@ -55,14 +51,14 @@ def open_trial(
 
 def keep_snapshots(trial: Trial) -> None:
     """Set aside what the new server could overwrite. Where that fails, only its prompt kill protects the file."""
-    _with_snapshots(trial, redis.keep_snapshot)
+    _with_snapshots(trial, snapshots.keep_snapshot)
 
 
-def watch_snapshots(trial: Trial) -> redis.SnapshotReads | None:
+def watch_snapshots(trial: Trial) -> snapshots.SnapshotReads | None:
     """Begin to watch the snapshots that the server might load. None if there are none."""
     if not has_snapshots(trial):
         return None
-    reads = redis.SnapshotReads()
+    reads = snapshots.SnapshotReads()
     try:
         for top, name in _snapshots(trial):
             reads.add(top, name)
@@ -76,39 +72,38 @@ def has_snapshots(trial: Trial) -> bool:
     return any(existing.content.snapshot for existing in trial.existing)
 
 
-def loads_data(trial: Trial, server: RunningServer, reads: redis.SnapshotReads | None) -> bool | None:
+def loads_data(trial: Trial, server: RunningServer, reads: snapshots.SnapshotReads | None) -> bool | None:
     """Return whether a server uses data from before its start. None while that cannot be told yet.
 
-    Without `reads`, Redis is assumed to have read a snapshot that is in its directory.
+    Without `reads`, it is assumed to have read a snapshot that is in its directory.
     """
-    if server.engine is not REDIS:
-        return _uses_existing(trial, server, "", reads) or (server.engine is POSTGRES and _is_copy(trial, server))
-    log = redis.open_log(server.pid)
+    memory = server.engine.memory
+    if memory is None:
+        return _uses_existing(trial, server, "", reads) or _is_copy(trial, server)
+    log = memory.open_log(server.pid)
     if log is not None:
         return _uses_existing(trial, server, log, reads)
     # That a snapshot was read shows sooner than that none will be, and an ordinary update must not wait.
-    seems_loaded = reads is not None and redis.open_log(server.pid, idle_s=_LOADED_AFTER_S) == ""
+    seems_loaded = reads is not None and memory.seems_loaded(server.pid)
     return True if seems_loaded and _uses_existing(trial, server, "", reads) else None
 
 
-def _uses_existing(trial: Trial, server: RunningServer, log: str, reads: redis.SnapshotReads | None) -> bool:
+def _uses_existing(trial: Trial, server: RunningServer, log: str, reads: snapshots.SnapshotReads | None) -> bool:
+    beside = []
     for existing in trial.existing:
-        content = existing.content
-        if content.engine != server.engine.name or content.log != log:
-            continue
+        snapshot = existing.content.snapshot
         with opened_directory(existing.directory.base, existing.directory.beneath) as top:
             if top is None or not os.path.samestat(os.fstat(top), server.status):
                 continue
-            if not content.snapshot or reads is None or reads.was_read(top, content.snapshot):
-                return True
-    return False
+            if not snapshot or reads is None or reads.was_read(top, snapshot):
+                beside.append((".", existing.content))
+    return find_miss(Source(server.engine.name, ".", bool(log), (log,) if log else None), beside) is None
 
 
 def _is_copy(trial: Trial, server: RunningServer) -> bool:
     """Return whether the start script has copied the old database to where the server runs."""
-    lineages = {expected.content.lineage for expected in trial.expected if expected.content is not None}
-    with opened_directory(f"/proc/{server.pid}/cwd", ".") as top:
-        contents = [] if top is None else read_contents(top, with_redis=False)
+    lineages = {expected.content.lineage for expected in trial.expected if expected.content is not None} - {""}
+    contents = read_contents(f"/proc/{server.pid}/cwd", ".", [server.engine])
     return any(content.has_data and content.lineage in lineages for content in contents)
 
 
@@ -122,13 +117,13 @@ def is_left_behind(expected: Expected, unused: Collection[str]) -> bool:
 def accept_trial(ledger: Ledger, container_id: str) -> None:
     trial = ledger.trials.pop(container_id, None)
     if trial is not None:
-        _with_snapshots(trial, redis.release_snapshot)
+        _with_snapshots(trial, snapshots.release_snapshot)
 
 
 def abandon_trial(ledger: Ledger, container_id: str) -> None:
     """End the trial of a container that has exited."""
     trial = ledger.trials[container_id]
-    _with_snapshots(trial, redis.restore_snapshot)
+    _with_snapshots(trial, snapshots.restore_snapshot)
     known = {_identity(existing.directory, existing.content) for existing in trial.existing}
     found = (
         (directory, content) for directory, contents in _search(trial.expected, trial.mounts) for content in contents
@@ -146,16 +141,14 @@ def _identity(directory: HostPath, content: Content) -> tuple[HostPath, str, str
 def _search(expected: Iterable[Expected], mounts: Sequence[HostPath]) -> Iterator[tuple[HostPath, list[Content]]]:
     """Yield the data directories in these mounts: the old ones, however deep, and those that a search finds."""
     stores = [old.store for old in expected]
-    with_redis = any(store.engine == REDIS.name for store in stores)
+    engines = [engine for engine in SERVERS if not engine.memory or any(old.engine == engine.name for old in stores)]
     for mount in mounts:
         found: dict[str, list[Content]] = {}
-        with opened_directory(mount.base, mount.beneath or ".") as top:
-            for path, contents in () if top is None else search_contents(top, with_redis=with_redis):
-                found[posixpath.normpath(posixpath.join(mount.beneath, path))] = contents
+        for database in survey(mount.base, engines, beneath=mount.beneath or ".", is_quick=True, reads_headers=True):
+            path = posixpath.normpath(posixpath.join(mount.beneath, database.path))
+            found.setdefault(path, []).extend(database.contents)
         for path in filter(None, (_beneath(mount, store) for store in stores)):
-            with opened_directory(mount.base, path) as top:
-                if top is not None and path not in found:
-                    found[path] = read_contents(top, with_redis=with_redis)
+            found[path] = read_contents(mount.base, path, engines)
         yield from ((HostPath(base=mount.base, beneath=path), contents) for path, contents in found.items())
 
 

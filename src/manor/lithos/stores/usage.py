@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 
+from manor.databases.engines import memory_of, servers_named
+from manor.databases.survey import read_contents
 from manor.lithos.databases.running import RunningServer
-from manor.lithos.stores import redis
-from manor.lithos.stores.contents import read_contents
-from manor.lithos.stores.files import opened_directory
 from manor.lithos.stores.ledger import Ledger, Usage
-from manor.volumes.engines import REDIS
 from manor.volumes.stores import Store
 
 
@@ -19,7 +17,7 @@ def observe_stores(servers: Iterable[RunningServer], mounts: Mapping[str, str]) 
     stores = []
     for server in one_process_each(servers):
         with contextlib.suppress(OSError):  # it has exited
-            log = redis.open_log(server.pid) if server.engine is REDIS else ""
+            log = server.engine.memory.open_log(server.pid) if server.engine.memory else ""
             for mounted, volume in mounts.items():
                 directory = server.directory_below(mounted)
                 # A name that is no text cannot be reported.
@@ -59,15 +57,14 @@ def record_usage(
     }
     ledger.services[service] = Usage(config=config, stores=(*stores, *others), has_switched=has_switched)
     for store in stores:
-        if store.engine == REDIS.name:
+        if memory_of(store.engine):
             _note_ignored_logs(ledger, store)
     return ledger.services[service].stores
 
 
 def _note_ignored_logs(ledger: Ledger, store: Store) -> None:
-    """Remember the logs beside a running Redis that it does not write. They are outdated, whatever they hold."""
-    with opened_directory(store.mounted, store.directory) as top:
-        contents = [] if top is None else read_contents(top, with_redis=True)
+    """Remember the logs beside a running server that it does not write. They are outdated, whatever they hold."""
+    contents = read_contents(store.mounted, store.directory, servers_named(store.engine))
     logs = {content.log: content.fingerprint for content in contents if content.log}
     in_use = logs.pop(store.log, None)
     ledger.unused = [fingerprint for fingerprint in ledger.unused if fingerprint != in_use]

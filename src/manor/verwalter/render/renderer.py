@@ -256,10 +256,10 @@ def _lookups_made(lookups: ScheduleLookups) -> tuple[str, ...]:
 
 def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderResult:
     """Write a volume's archive, or the output of its backup command, to standard output."""
+    from manor.databases.dump_check import DumpCheck
+    from manor.databases.survey import table_sizes
     from manor.verwalter.volume_files import find_volume
     from manor.volumes.capture import CaptureFailed, capture, local_dump_command
-    from manor.volumes.database_files import table_sizes
-    from manor.volumes.dump_check import DumpCheck
 
     master = _lithos_master(order)
     key = f"{order.sandbox}/{job.volume}"

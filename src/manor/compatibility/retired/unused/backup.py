@@ -10,16 +10,16 @@ from manor.backup import dumps
 from manor.backup.choice.newest import Choice, find_newest
 from manor.backup.continuous.file_changes import ListedFile, SnapshotFiles
 from manor.backup.continuous.later_files import apply_later_files
-from manor.backup.databases import Server
 from manor.backup.history import trace
 from manor.backup.inside import Ended
-from manor.backup.load_errors import first_error
+from manor.backup.loader import first_error
 from manor.backup.methods import capture_files
 from manor.backup.model import BackupFailed, BackupSnapshot, Capture, LaterFiles, PublishedPoint, Target
 from manor.backup.node import Node
 from manor.backup.restic import Restic
 from manor.backup.restore_points import POINT_TAG, points_among
-from manor.volumes.engines import REDIS
+from manor.compatibility.retired.databases import Server
+from manor.databases.redis import REDIS
 from manor.volumes.pin import VolumePin
 
 PROGRAMS: Final = REDIS.programs

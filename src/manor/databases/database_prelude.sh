@@ -1,6 +1,6 @@
 #!/bin/sh -e
 # Functions for the scripts that run in a database's container, with the image's own programs.
-# The status 69 is UNAVAILABLE in statuses.py.
+# The status 69 is UNAVAILABLE in shell/statuses.py.
 setting() {  # the first of these variables that is set, or the content of its NAME_FILE
     for name; do
         eval "value=\${$name:-} file=\${${name}_FILE:-}"

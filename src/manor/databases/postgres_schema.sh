@@ -1,6 +1,6 @@
 #!/bin/sh -e
 # Describes the schema of each database, and the rows of the tables whose names match $1.
-# lithos/fingerprints/schema.py reads the lines that start with `has-`.
+# schema.py reads the lines that start with `has-`.
 # Exits with 75 while a schema is being changed, or a client at one of the addresses in $2 writes or runs a long query.
 # Partitions and temporary tables are left out, because they come and go without a migration.
 . ./postgres_login.sh

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, Protocol
 
 from manor.config.errors import ManorError
+from manor.databases.postgres import is_postgres_archive
 
 GZIP_MAGIC: Final = b"\x1f\x8b"
 _MAGIC_BYTES: Final = 6
@@ -102,12 +103,6 @@ class DumpCheck:
                 self._unclosed.add(comments)
             elif closed_at >= 0:
                 self._unclosed.discard(comments)
-
-
-def is_postgres_archive(head: bytes) -> bool:
-    """Return whether these first bytes are those of `pg_dump -Fc` or `pg_dump -Ft`."""
-    is_tar = head.startswith(b"toc.dat\0")
-    return head.startswith(b"PGDMP", 512 if is_tar else 0)
 
 
 def is_sqlite_dump(head: bytes) -> bool:
