@@ -16,6 +16,7 @@ from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.from_images import release_of
 from manor.deployment.assemble.shipped_notices import check_shipped_files
+from manor.deployment.assemble.start_times import base_digest
 from manor.deployment.assemble.unknown_accounts import check_accounts
 from manor.deployment.assemble.volume_notices import check_built_volumes
 from manor.deployment.file_times import image_times
@@ -284,3 +285,35 @@ def test_a_failed_build_names_the_services_and_none_of_the_tools(project, monkey
         build_role_images(DeployOptions(), project.root, roles, QuietDisplay(Mock()), labels=compiled.native.labels)
     assert cause in str(raised.value)
     assert not re.search("vagga|skopeo|buildah|shop-web|ARG|-->", str(raised.value).replace(str(project.root), ""))
+
+
+@pytest.mark.system
+def test_only_a_read_only_tree_leaves_the_services_own_layer(project, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    write_layout(project.root / "image", [layer("app")], Cmd=["/app"])
+    for number in range(1500):
+        project.write(f"site/{number}", "")
+    for path in ("uploads/a", "conf/open.db", "conf/open.db-wal"):
+        os.utime(project.write(path, "rows"), (1000, 1000))
+    volumes = "['./uploads:/uploads', './conf:/conf:ro', './site:/site:ro']"
+    compiled = Compiled(project.root, f"services: {{web: {{image: 'oci:image', volumes: {volumes}}}}}")
+    for name, text in compiled.files.items():
+        (project.root / name).write_text(text)
+
+    def build():
+        project.out("_build", "--layered", "shop-web")
+        release = finished(compiled)
+        return release, release.root_of(release.image_name)
+
+    release, root = build()
+    assert os.listdir(root / ".manor/mounts") == ["0"]
+    times = {path: time for name in release.layers() for path, time in release.times_of(name).items()}
+    assert times[b".manor/mounts/1/open.db"] == 1000
+    (journal,) = check_shipped_files(release, ReleaseSpec(), ())
+    assert "conf/open.db is shipped without the changes" in str(journal)
+
+    base, layers = base_digest(root), release.layers()
+    project.write("site/1", "edited")
+    edited, root = build()
+    assert len(edited.layers().keys() - layers.keys()) == 1
+    assert base_digest(root) == base

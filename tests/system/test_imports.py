@@ -53,7 +53,7 @@ def test_the_largest_modules_of_structs_do_not_postpone_their_annotations(module
 
 
 def test_a_deployment_and_its_vagga_process_import_the_same_modules_only_once():
-    client = loaded_by("manor.cli.projects.deploy")
+    client = loaded_by("manor.cli.projects.deploy", "manor.deployment.assemble.compose_project")
     vagga = loaded_by("manor.vagga.standby", "manor.vagga.entry", *standby.BUILD_MODULES)
     shared = loaded_by("manor.vagga.standby", *standby.SHARED_MODULES)
     assert shared <= client & vagga

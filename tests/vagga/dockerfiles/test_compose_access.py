@@ -144,6 +144,9 @@ def test_an_older_node_gets_no_option_that_it_would_refuse():
     step = Tagged("ImageConfig", {"user": "app", "optional-command": True})
     assert node_build.NodeBuild._step_for_node(Mock(), step, Reply()).value == {"user": "app"}
     assert node_build.NodeBuild._step_for_node(Mock(), step, Reply(takes_optional_command=True)) is step
+    step = Tagged("Copy", {"path": "/a", "shared": True})
+    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply()).value == {"path": "/a"}
+    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply(takes_shared_copies=True)) is step
 
 
 def test_docker_gets_no_context_that_would_drop_a_stage(project):

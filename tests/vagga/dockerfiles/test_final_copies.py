@@ -3,6 +3,8 @@
 import os
 import shutil
 import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
@@ -205,3 +207,24 @@ def test_one_changed_file_of_a_large_tree_replaces_one_small_layer(project, way)
     assert len(list(new_layer.glob("out/*/*"))) < 1000
     assert b"21" not in contents(layers_of(project))
     assert not (project.image("c") / "out").exists()
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("content", ["edited\n", None], ids=["edited", "deleted"])
+def test_a_file_that_changes_while_the_builder_runs_is_copied_as_it_is_then(project, content):
+    class Editor(BaseHTTPRequestHandler):
+        def do_GET(self):
+            (project.root / "app/one.txt").unlink()
+            if content:
+                project.write("app/one.txt", content)
+            self.send_response(200)
+            self.end_headers()
+
+    write_project(project.root)
+    with HTTPServer(("127.0.0.1", 0), Editor) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        text = f"FROM oci:base\nRUN busybox wget -O- http://127.0.0.1:{server.server_port}/\nCOPY . /out"
+        configure(project, c={"context": "app", "text": text})
+        assert build(project, "c").count(BUILDER) == 1
+    assert [file.read_text() for file in project.image("c").glob("out/one.txt")] == ([content] if content else [])
+    assert build(project, "c") == ""
