@@ -78,6 +78,7 @@ def test_a_renamed_service_with_the_same_domain_needs_remove_orphans(cluster, tm
     running = {"daemons": {"web": {}}, "role": {"daemons": {"web": {"domains": ["a.test:80"]}}}}
     with pytest.raises(DeployFailed, match="removed service `web` still has; deploy with --remove-orphans"):
         prepare(cluster, running)
+    assert "web (will be stopped" in prepare(cluster, running, remove_orphans=True)
 
 
 def test_a_renamed_service_on_the_same_volume_is_refused(cluster):

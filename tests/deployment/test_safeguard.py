@@ -2,6 +2,7 @@
 
 import io
 import os
+import re
 import subprocess
 import sys
 
@@ -186,6 +187,21 @@ def test_an_older_commit(acme, tmp_path):
     git(acme, "checkout", "HEAD~2")
     warning = cluster.check(acme)
     assert "(fix a leak)" in warning and "would undo 2 commits" in warning
+
+
+def test_the_remedy_for_an_older_commit_passes_strict(acme, tmp_path):
+    git(acme, "remote", "set-url", "origin", acme)
+    git(tmp_path, "clone", acme, "clone")
+    commit(acme, "fix a leak", 6)
+    cluster = Cluster(acme)
+    git(tmp_path / "clone", *re.search("`git (.*?)`", cluster.check(tmp_path / "clone"))[1].split())
+    assert cluster.check(tmp_path / "clone", strict=True) == ""
+
+
+def test_the_remedy_for_a_renamed_project_passes_strict(acme):
+    cluster = Cluster(acme)
+    name = re.search("write `name: (.*?)`", cluster.check(acme, name="store"))[1]
+    assert cluster.check(acme, name=name, strict=True) == ""
 
 
 def test_a_renamed_project(acme, tmp_path):
