@@ -279,6 +279,7 @@ def test_a_host_path_that_is_allowed_later_names_both_ways_out_of_its_volume(pro
     later = project(services, **deployed)
     assert later.config("a").volumes["/a"].name == name
     assert f"stays on the volume `{name}`" in later.warnings and f"`manor volumes remove shop/{name}`" in later.warnings
+    assert "`manor down -p shop`" in later.warnings, "a bare `down` may stop another environment"
 
     kept = project(services, extension=later.warnings.partition("`x-manor: ")[2].rstrip("`"), **deployed)
     assert (kept.config("a").volumes["/a"].name, kept.warnings) == (name, "")

@@ -144,10 +144,11 @@ class Binds:
         self._service.warn(key, f"{shown_path(source.path)} is treated as data{cause}: {fate}; {remedy}")
 
     def _explain_hidden_host_path(self, key: KeyPath, source: Source, owner: Source) -> None:
-        volume = f"{self._service.project.name}/{owner.volume}"
+        project = self._service.project.name
+        volume = f"{project}/{owner.volume}"
         problem = f"the sandbox allows {source.path}, but the service stays on the volume `{owner.volume}` and its data"
         switch = (
-            f"to use the node's directory, run `manor down` and `manor volumes save --archive {volume}`,"
+            f"to use the node's directory, run `manor down -p {project}` and `manor volumes save --archive {volume}`,"
             f" unpack the archive in {owner.path} on the node, run `manor volumes remove {volume}`, and deploy"
         )
         self._service.warn(key, f"{problem}; {switch}; to keep the volume, write {setting_for(DATA, owner)}")
