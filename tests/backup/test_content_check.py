@@ -68,6 +68,17 @@ def test_an_upload_is_compared_with_the_volume(tmp_path, present, uploaded, doub
     assert upload(target, uploaded) == doubt
 
 
+def test_a_snapshot_of_any_name_is_compared_and_recorded_as_released_nodes_read_it(tmp_path):
+    target = make_node(tmp_path).target(KEY)
+    create(target.path / "dump.rdb")
+    with Volume(target.path).staging("load") as data:
+        (data / "dump.rdb").unlink(missing_ok=True)
+        (data / "cache.db").write_bytes(b"REDIS0011")
+    assert check_staged(target) == "Redis has used 'dump.rdb', but the new content has 'cache.db'"
+    record = msgspec.json.decode(data.with_name("databases.json").read_bytes())
+    assert record["redis_stores"] == [{"directory": "Lg==", "is_append_only": False, "name": "Y2FjaGUuZGI="}]
+
+
 @pytest.mark.system
 def test_an_application_that_creates_its_sqlite_file_again_does_not_use_the_loaded_one(tmp_path):
     target = make_node(tmp_path).target(KEY)
