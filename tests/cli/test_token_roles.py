@@ -68,7 +68,7 @@ FINDS_NO_STORAGE = ("storage", "storage status")  # and exits with 1
 # Any other command of the registry needs a line above.
 WITHOUT_A_LINE = {
     "need no cluster": "init, up, config, package, demo, completion",
-    "need root on the nodes": "setup, doctor, token, key, backup, exec, run, cp, top, kill, tunnel, alerts add,"
+    "need root on the nodes": "setup, doctor, token, ci, key, backup, exec, run, cp, top, kill, tunnel, alerts add,"
     " alerts remove, node reboot, node remove, node forget, sandbox allow, sandbox revoke, storage enable,"
     " storage connect, storage remove, storage abandon, storage disable, volumes save, volumes load, volumes move,"
     " volumes promote, volumes wait, volumes cancel, node start-services",

@@ -308,7 +308,7 @@ WITHOUT_A_ROW = {
     "neither wait for the cluster nor change it": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor,"
     " encrypt, node list, backup list, sandbox list, sandbox show",
     "send one action and wait for nothing; see test_proceed.py": "proceed",
-    "work over SSH without a leader; tests/provision has their troubles": "setup, login, token, key, alerts,"
+    "work over SSH without a leader; tests/provision has their troubles": "setup, login, token, ci, key, alerts,"
     " backup enable, backup disable",
     "need Ceph, or nodes that receive images; tests/storage and tests/delivery have their troubles": "storage, push",
 }

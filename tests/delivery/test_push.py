@@ -120,7 +120,7 @@ def test_a_limited_token_delivers_only_to_the_sandboxes_of_its_roles(tmp_path, c
         monkeypatch.delenv("VERWALTER_TOKEN")
         monkeypatch.setenv("HOME", str(tmp_path))
         without_token = replace(saved.agent(Host(login="a", name="a", address="")), url=agent.url, through=None)
-        with pytest.raises(NotAuthorised, match="run `manor login`, or in CI set VERWALTER_TOKEN"):
+        with pytest.raises(NotAuthorised, match="run `manor login`, or in CI set MANOR_TOKEN"):
             without_token.get("/v1/roles")
         release = b"daemons: {web: {image: app.1, config: /config/web.yaml}}"
         with pytest.raises(NotAuthorised, match=r"^`bank` is limited to bank\*; this needs .* `--project shop`$"):

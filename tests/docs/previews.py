@@ -25,7 +25,7 @@ def follow_preview_guide(cluster, admin_config, directory):
     write_layout(runner.directory / "busybox", [busybox_layer(), layer("bin/httpd -> busybox")], Cmd=["sh"])
 
     def use_token(command):
-        token = runner.environment["VERWALTER_TOKEN"] = admin.run(command).stdout.strip()
+        token = runner.environment["MANOR_TOKEN"] = admin.run(command).stdout.strip()
         agent = cluster.agent("node1", VERWALTER_PORT, token)
         wait_until(
             lambda: agent.ask("GET", "/v1/status").status == 200,

@@ -1,11 +1,12 @@
 """Run the commands of the Compose tutorial and of the CI guide on fresh nodes, and compare their output with the text.
 
-manor runs as on a Mac that has only ssh and git, so a node builds. The two images are stand-ins in a private registry.
+manor runs as on a Mac with only OpenSSH and git, so a node builds. The two images are stand-ins in a private registry.
 """
 
 import hashlib
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -18,6 +19,7 @@ import pytest
 from manor.delivery.build_protocol import ENABLED_FILE
 from tests.compose.stand_in_images import files_layer
 from tests.demo.machines import machines
+from tests.docs import ci_jobs
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.portable import services
@@ -74,7 +76,8 @@ class Computer:
         (home / "bin/ssh").chmod(0o755)
         (home / "bare").mkdir()
         (home / "bare/ssh").symlink_to(home / "bin/ssh")
-        (home / "bare/git").symlink_to(shutil.which("git"))
+        for program in ("git", "ssh-keygen"):
+            (home / "bare" / program).symlink_to(shutil.which(program))
         bare = [f"PATH={home / 'bare'}", f"PYTHONPATH={FOREIGN}:{home.with_name('site')}"]
         manor = shlex.join(["env", *bare, str(LINUX_MANOR)])
         (home / "bin/manor").write_text(f'#!/bin/sh\nexec {manor} "$@"\n')
@@ -164,7 +167,6 @@ def check_setting(cluster, laptop):
 @pytest.mark.timeout(1200)
 def test_the_tutorial_and_the_ci_guide_work_as_written(tmp_path):
     tutorial = (DOCS / "getting-started.md").read_text()
-    preparation, job = (DOCS / "howto/deploy-from-ci.md").read_text().split("## The job")
     images = write_images(tmp_path)
     install_as_wheel(tmp_path / "site")
     with machines(3) as cluster, services.private_registry(cluster, tmp_path / "registry", images) as registry:
@@ -181,14 +183,20 @@ def test_the_tutorial_and_the_ci_guide_work_as_written(tmp_path):
             assert any("appendonly" in name for name in archive.getnames())
 
         # CI has a clone, its own SSH key and the secrets: no saved cluster, no .env and no build cache.
-        runner = Computer(cluster, tmp_path / "runner", laptop.project / "ci-key")
-        laptop.run(f"ssh-keygen -q -t ed25519 -N '' -f ci-key && git clone -q . {runner.project}")
-        *_, token = laptop.follow(preparation)
+        runner = Computer(cluster, tmp_path / "runner", tmp_path / "no-key")
+        laptop.run(f"git clone -q . {runner.project}")
+        (printed,) = laptop.follow(ci_jobs.PREPARATION)
         password = (laptop.project / ".env").read_text().strip().partition("=")[2]
-        runner.environment |= {"CI": "true", "VERWALTER_TOKEN": token.split()[-1], "REDIS_PASSWORD": password}
         runner.log_in(registry)
-        deployed, _ = runner.follow(job)
-        assert "building on node1" in deployed
+        jobs = []
+        for script, secrets in ci_jobs.deploy_steps(ci_jobs.printed_secrets(printed)):
+            runner.environment |= {"CI": "true", "REDIS_PASSWORD": password, **secrets}
+            jobs.append(runner.run(script))
+        assert "building on node1" in jobs[0]
+        assert "nothing has changed" in jobs[1]
+        assert re.search(r"Say welcome +ci +current", laptop.run("manor releases"))
+        laptop.follow(ci_jobs.REVOCATION)
+        assert "Permission denied" in runner.run(script, status=3)
         assert laptop.run("curl http://node2.example.com:8000") == "Welcome, visitor 5\n"
         assert "leave it out" in laptop.run("manor deploy --no-build", status=1)
         (laptop.project / "native").mkdir()

@@ -63,6 +63,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "doctor": ("manor.cli.doctor:main", "check this machine or the nodes for problems"),
         "login": ("manor.cli.access.login:main", "use an existing cluster from this computer"),
         "token": ("manor.cli.access.token:main", "create, list and revoke API tokens"),
+        "ci": ("manor.cli.access.ci:main", "create the login and token with which CI deploys this project"),
         "key": ("manor.cli.access.key:main", "rotate the cluster key and the keys for secrets"),
         "certificate": ("manor.cli.access.certificate:main", "list, add or renew TLS certificates"),
         "sandbox": ("manor.cli.access.sandbox:main", "show what a project may use on the nodes, or allow it more"),

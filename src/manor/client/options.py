@@ -29,11 +29,17 @@ def duration(text: str) -> float:
         raise argparse.ArgumentTypeError(str(error)) from error
 
 
+def token_variable() -> str | None:
+    """Return the name of the environment variable that has a token or its path, if one does."""
+    return next(filter(os.environ.get, ("MANOR_TOKEN", "VERWALTER_TOKEN")), None)
+
+
 def read_token(file: Path | None) -> str | None:
-    """Read the token from `file`, $VERWALTER_TOKEN (a token or a path) or ~/.config/manor/token. Raises BadUsage."""
-    from_environment = os.environ.get("VERWALTER_TOKEN")
+    """Read the token from `file`, the `token_variable` or ~/.config/manor/token. Raises BadUsage."""
+    variable = token_variable()
+    from_environment = variable and os.environ[variable]
     if file is None and from_environment and "/" not in from_environment:
-        return _checked(from_environment, "$VERWALTER_TOKEN")
+        return _checked(from_environment, f"${variable}")
     path = file or (Path(from_environment) if from_environment else None)
     default = Path.home() / ".config/manor/token"
     try:

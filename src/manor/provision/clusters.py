@@ -138,7 +138,7 @@ class Cluster:
             token=self.token,
             default_port=port,
             answer_within_s=answer_within_s,
-            token_remedy="run `manor login`, or in CI set VERWALTER_TOKEN",
+            token_remedy="run `manor login`, or in CI set MANOR_TOKEN",
             through=host.login,
             ssh=tuple(shlex.split(self.file.ssh)),
         )

@@ -10,6 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
+from manor.client.options import read_token, token_variable
 from manor.client.snapshot import fetch_schedule
 from manor.delivery.origin import ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
@@ -40,6 +41,9 @@ def fetch_provenance(
 ) -> Provenance:
     files = [os.path.relpath(file, directory) for file in env_files]
     origin = replace(read_origin(directory), env_files=[] if files == [".env"] else files, holds_connections=True)
+    # In a CI job, the git user and the host name say nothing.
+    if token_variable() and (token := connection.agent.token) and token == read_token(None):
+        origin = replace(origin, deployer=token.partition(".")[0])
     deployed = {name: fetch_origins(connection, name) for name in roles}
     return Provenance(directory=directory, origin=origin, deployed=deployed)
 

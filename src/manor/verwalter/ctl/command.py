@@ -118,7 +118,7 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
     if names:
         text = "connect over SSH to this cluster, or to the node USER@HOST"
         target.add_argument("--cluster", dest="cluster_name", metavar="NAME", help=text)
-    add("--token-file", type=Path, metavar="F", help="API token (default: $VERWALTER_TOKEN, ~/.config/manor/token)")
+    add("--token-file", type=Path, metavar="F", help="API token (default: $MANOR_TOKEN, ~/.config/manor/token)")
     add("--ca", type=Path, metavar="FILE", help="CA certificate to trust for https")
     add("--timeout", type=duration, metavar="DURATION", help="request timeout (default: 30s, and 160s for an action)")
     add("--json", action="store_true", help="print JSON instead of tables")
