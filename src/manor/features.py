@@ -41,6 +41,7 @@ class Feature(StrEnum):
     SPOOL = "spool"  # it can store a volume's archive before the download
     STICKY_SESSIONS = "sticky-sessions"
     STORAGE = "storage"  # replicated volumes
+    STORED_ENV = "stored-env"  # it keeps and backs up what `manor env` stores
     TEE = "tee"  # `lithos_cmd --tee`
     TRANSFERS = "transfers"  # it moves, loads and restores volumes by itself
     VOLUMES = "volumes"

@@ -74,6 +74,7 @@ WITHOUT_A_LINE = {
     " volumes promote, volumes wait, volumes cancel, node start-services",
     "need `--delete-volumes`; see test_volume_deletion.py": "volumes remove",
     "use cantal or an upload channel; see test_access_matrix.py": "alerts list, alerts test, push",
+    "need a deployer of the project even to read; see tests/system/test_stored_env.py": "env",
     "need a running update; see the test below": "proceed",
     "only pass on the token, or read a public key": "login, pages, encrypt",
 }
@@ -227,3 +228,9 @@ def test_an_operator_is_told_if_the_leader_is_too_old_to_check_the_volumes(guard
     guard.features.remove(Feature.ONE_WRITER)
     assert "its volumes are unchecked" in guard.project.manor("rollback --strict", 1)
     assert not guard.project.cluster.changes
+
+
+@pytest.mark.parametrize("command", ["env", "env unset A", "env history"])
+def test_stored_variables_are_refused_while_a_node_is_too_old(guard, command):
+    guard.features.remove(Feature.STORED_ENV)
+    assert "manor on node1 is too old for `manor env`; upgrade with `manor setup`" in guard.project.manor(command, 1)

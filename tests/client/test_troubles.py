@@ -307,6 +307,7 @@ WITHOUT_A_ROW = {
     "need no cluster": "init, up, config, package, demo, completion",
     "neither wait for the cluster nor change it": "releases, ps, logs, exec, top, cp, tunnel, pages, status, doctor,"
     " encrypt, node list, backup list, sandbox list, sandbox show",
+    "send one request, which a majority acknowledges; see tests/system/test_stored_env.py": "env",
     "send one action and wait for nothing; see test_proceed.py": "proceed",
     "work over SSH without a leader; tests/provision has their troubles": "setup, login, token, ci, key, alerts,"
     " backup enable, backup disable",

@@ -36,6 +36,11 @@ HARMLESS = {
     """,
     "its old name is an alias of the same class": "sandbox_problems",
     "a finding has the attributes of the released class": "ClusterView.risks_of_forgetting",
+    "the class has become generic, and for certificates its parameter is the released type": """
+        SealedTransport.exchange SealedTransport.exchange(message) SealedTransport.seal(message) SealedTransport.unseal
+        Sync.state Transport.exchange Transport.exchange(message) Replica.__init__(transport)
+        MergingReplica.update(change) MergingReplica.receive MergingReplica.receive(message)
+    """,
     "it is a narrower type": "kernel_version",
     "it admits more values": """
         RenderRequest.kind Request.operation StickyCookie.max_age

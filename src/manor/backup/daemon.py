@@ -19,6 +19,7 @@ from manor.backup.model import BackupFailed, failure_of, has_passed, is_future
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
 from manor.backup.restore_points import publish_point
+from manor.backup.stored_env import EnvUploads
 from manor.backup.take import apply_retention, back_up
 from manor.config.errors import ManorError
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
@@ -249,6 +250,7 @@ TASKS: Final[tuple[Callable[[Node], None], ...]] = (
     publish_due_times,
     _CONTINUOUS.supervise,
     _AbandonedLocks().remove,
+    EnvUploads().start_if_changed,
     load_deferred_dumps,
     publish_restore_points,
     take_due_backups,

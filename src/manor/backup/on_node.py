@@ -21,6 +21,7 @@ from manor.backup.protocol import BackupRequest, Response
 from manor.backup.repository_access import check_access
 from manor.backup.restic import BACKUP_TAG, backups_among
 from manor.backup.restore_points import POINT_TAG, points_among
+from manor.backup.stored_env import list_env_backups, read_env_backup
 from manor.config.errors import ManorError
 from manor.kernel.files import is_output_closed
 from manor.model.backup_status import UNSAFE
@@ -74,6 +75,10 @@ def perform(node: Node, request: BackupRequest) -> Response:
         case protocol.MarkRestored(key):
             node.follow_pin(key, node.pin(key))
             node.update_status(key, restored=True)
+        case protocol.ListEnvBackups(project):
+            return Response(env_backups=list_env_backups(node, project))
+        case protocol.ReadEnvBackup(id):
+            return Response(env=read_env_backup(node, id))
         case _:
             assert_never(request)
     return Response()

@@ -14,6 +14,7 @@ from manor.backup.continuous.model import Listing
 from manor.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
 from manor.features import Feature
 from manor.model.backup_status import BackupFailure, NodeBackups
+from manor.model.stored_env import EnvBackup, ProjectEnv
 from manor.volumes.space import Space
 
 
@@ -105,9 +106,20 @@ class FindLastChange(_Request, frozen=True, tag="last-change"):
     snapshot: BackupSnapshot
 
 
+class ListEnvBackups(_Request, frozen=True, tag="list-env"):
+    needs = Feature.STORED_ENV
+    project: str
+
+
+class ReadEnvBackup(_Request, frozen=True, tag="read-env"):
+    needs = Feature.STORED_ENV
+    id: str
+
+
 BackupRequest = (
     InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Stage | MarkRestored | Drill
     | Measure | RemoveSnapshot | CheckUpload | CheckUsed | CatchUp | ReadNotes | TryLogins | FindLastChange
+    | ListEnvBackups | ReadEnvBackup
 )  # fmt: skip
 
 
@@ -128,4 +140,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     notes: StagedNotes = StagedNotes()
     refused: RefusedLogins = RefusedLogins()  # after `try-logins`
     doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
+    env_backups: list[EnvBackup] = []  # after `list-env`
+    env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)  # after `read-env`
     status: NodeBackups = NodeBackups()

@@ -30,6 +30,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
     },
     "Deploy a project": {
         "deploy": ("manor.cli.projects.deploy:main", "run it on the cluster: build, deliver and roll out what changed"),
+        "env": ("manor.cli.access.env:main", "keep its .env and other private files in the cluster"),
         "releases": ("manor.cli.projects.releases:main", "list the releases: time, commit, deployer, result"),
         "proceed": ("manor.cli.projects.proceed:main", "continue an update that waits at a canary step"),
         "rollback": ("manor.cli.projects.rollback:main", "return to an earlier release"),

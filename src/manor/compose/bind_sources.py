@@ -338,6 +338,8 @@ class BindSources:
         if not path.is_relative_to(self._root):
             is_data = self._history.exists(volume) or (is_written and not self._must_be_on_host(path, key))
             return Source(path, key, Kind.DATA if is_data else Kind.HOST, volume)
+        if self._project.is_replaced(path):
+            return Source(path, key, Kind.SECRET, is_file=True)
         if self._is_file(path, key):
             return self._decide_file(path, key, is_written=is_written)
         if path in self._declared:

@@ -247,4 +247,5 @@ class Binds:
         declared = sorted(secret_files(project))
         names = without_desktop_files(os.listdir(project.directory))
         beside = [project.directory / name for name in names if SECRET_NAME.search(name)]
-        return sorted({file for file in declared + beside if source.path in file.parents and os.path.isfile(file)})
+        inside = {file for file in declared + beside if source.path in file.parents}
+        return sorted(file for file in inside if os.path.isfile(file) or project.is_replaced(file))

@@ -71,8 +71,11 @@ def build_credentials(project: Project) -> BuildCredentials:
 def _secret_value(project: Project, name: str) -> bytes | None:
     secret = project.spec.secrets[name]
     if secret.file:
-        with contextlib.suppress(OSError), open(secret.file, "rb") as file:
-            return file.read(SECRETS_BYTES_MAX + 1)
+        with contextlib.suppress(OSError):
+            if (private := project.private_file(Path(secret.file))) is not None:
+                return private.content
+            with open(secret.file, "rb") as file:
+                return file.read(SECRETS_BYTES_MAX + 1)
     text = project.variables.get(secret.environment) if secret.environment else secret.content
     return None if text is None else os.fsencode(text)
 

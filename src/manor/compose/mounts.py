@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from manor.compose.bind_sources import BindSources
 from manor.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.compose.network_mode import anchor_volume
-from manor.compose.parser.model import Data, Project
+from manor.compose.parser.model import Data, PrivateFile, Project
 from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_boolean, parse_bytes
 from manor.compose.service import KeyPath, Service
@@ -204,8 +204,9 @@ class Mounts:
         if declared.external or declared.driver or declared.template_driver:
             service.error(path, f"`{name}` is external or has a driver; give it a `file` or `environment` instead")
         elif declared.file is not None:
-            content = self._read(path, Path(declared.file))
-            if content is not None and use.mode == FILE_MODE and os.stat(declared.file).st_mode & stat.S_IXUSR:
+            file = self._read(path, Path(declared.file))
+            content = None if file is None else file.content
+            if file is not None and use.mode == FILE_MODE and file.is_executable:
                 use = replace(use, mode=FILE_MODE | 0o111)
         elif declared.content is not None:
             content = os.fsencode(declared.content)
@@ -215,9 +216,11 @@ class Mounts:
             service.error(path, f"`{name}` comes from the variable {variable}, which is not set; set it in .env")
         return self._encrypted(path, name, content, use)
 
-    def _read(self, path: KeyPath, file: Path) -> bytes | None:
+    def _read(self, path: KeyPath, file: Path) -> PrivateFile | None:
         try:
-            return read_at_most(file, SECRET_BYTES_MAX + 1)
+            if (private := self._service.project.private_file(file)) is not None:
+                return private
+            return PrivateFile(read_at_most(file, SECRET_BYTES_MAX + 1), bool(os.stat(file).st_mode & stat.S_IXUSR))
         except OSError as error:
             self._service.error(path, f"cannot read {shown_path(file)}: {error.strerror}; create it, or fix the path")
             return None

@@ -27,6 +27,8 @@ def add_update_options(release: Data, project: Project, diagnostics: Diagnostics
     extension = reader.mapping(
         project.data.get("x-manor"), _PATH[:1], keys_of(ProjectExtension), "{ update: { watch: alert } }"
     )
+    if extension.get("env", "local") not in ("local", "cluster"):
+        diagnostics.error(project.at("x-manor", "env"), "invalid `env`; write `cluster` or `local`")
     options = reader.mapping(extension.get("update"), _PATH, keys_of(UpdateOptions), "{ watch: alert }")
     if watch := reader.watch(options):
         release["update_watch"] = watch

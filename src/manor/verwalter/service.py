@@ -29,15 +29,18 @@ from manor.kernel.files import DISK_FAILURES
 from manor.kernel.sd_notify import notify
 from manor.model.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.model.schedule import Envelope
+from manor.model.stored_env import ClusterEnv
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.keys import REMOVED_FILE
 from manor.trust.requests import RequestVerifier
-from manor.verwalter import service_manager
+from manor.verwalter import env_file, service_manager
 from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
+from manor.verwalter.api.env import EnvHandlers
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.routes import Parts, routes
 from manor.verwalter.api.schedule_changes import ScheduleChanges
+from manor.verwalter.api.sealed_transport import SealedTransport
 from manor.verwalter.backup_store import BackupStore
 from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.service import CertificateService
@@ -48,6 +51,7 @@ from manor.verwalter.durability import ScheduleSyncer, are_writable
 from manor.verwalter.election.indirect_schedules import IndirectSchedules
 from manor.verwalter.election.network import Network, Peers, open_port
 from manor.verwalter.election.node import Node
+from manor.verwalter.env_replica import EnvReplica
 from manor.verwalter.errors import Errors
 from manor.verwalter.event_loop import new_event_loop
 from manor.verwalter.health.backup_ages import publish_backup_ages
@@ -64,6 +68,7 @@ from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.render.own_volumes import OwnVolumesWriter, agent_address
 from manor.verwalter.render.service_map import ServiceMapWriter
 from manor.verwalter.render.standby import standby_schedule
+from manor.verwalter.replica import Sync
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.indirect_reports import IndirectReports
 from manor.verwalter.scheduler.metrics import Metrics
@@ -271,6 +276,9 @@ class Daemon:
         self.delivered.assets.on_change = self.ingress.refresh
         self.ingress.assets = self.delivered.assets
         self._certificate_handlers = CertificateHandlers(self.certificates, transport)
+        env_transport = SealedTransport(self.node, peers, env_file.KEY_PURPOSE, Sync[ClusterEnv])
+        self._env = EnvReplica(options.storage_dir / env_file.FILE_NAME, env_transport, env_transport.keys)
+        self._env_handlers = EnvHandlers(self._env, env_transport, lambda: self.node.election.leader is not None)
         self.health = HealthMonitor(
             self.node, self.rounds.reports, self.queries.status, options.cantal_url, self.certificates.describe
         )
@@ -306,7 +314,7 @@ class Daemon:
         service.add(*self.wal_copies.routes())
         service.add(self.backups.route(), *self.volume_workers.routes())
         service.add(
-            *routes(parts, self.health, self._certificate_handlers),
+            *routes(parts, self.health, self._certificate_handlers, self._env_handlers),
             *self.delivered.routes(Forwarding(self.node, self.peers)),
         )
         service.pages(single_page_application(APPLICATION))
@@ -373,6 +381,7 @@ class Daemon:
         yield "applied schedule", self.applied_schedule.run()
         yield "service map", self.service_map.run()
         yield "certificates", self.certificates.run()
+        yield "variables", self._env.run()
         yield "health", self.health.run()
         yield "backups", watch_backups(self.errors)
         yield "backup ages", publish_backup_ages(lambda: self.node.transport.stable or self.node.transport.last_known)
@@ -476,6 +485,7 @@ class Daemon:
         self.errors.set("tokens", None)
         self._secrets = found
         self.node.cluster_keys = self.peers.cluster_keys = found.cluster_keys
+        self._env.follow_rotation()
         self.service.tokens = found.tokens
         if found.cluster_keys is not None:
             keys = found.cluster_keys.purpose("node-report")

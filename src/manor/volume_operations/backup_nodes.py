@@ -46,6 +46,7 @@ _FEATURES_BY_AGE: Final = (
     Feature.CONTINUOUS_BACKUPS,
     Feature.EXACT_RESTORES,
     Feature.FORKED_REPLAYS,
+    Feature.STORED_ENV,
 )
 _AWAITED: Final = {
     protocol.InitRepository: "the repository",

@@ -10,6 +10,7 @@ import pytest
 from manor.http.client import Client
 from manor.trust.tokens import make_token
 from manor.verwalter.api.certificates import CertificateHandlers
+from manor.verwalter.api.env import EnvHandlers
 from manor.verwalter.api.openapi import OPERATIONS
 from manor.verwalter.api.routes import routes
 from tests.verwalter.cluster import ALONE, SITE, running_cluster
@@ -22,7 +23,7 @@ def test_the_generated_types_are_up_to_date():
 
 
 def test_every_public_route_is_described():
-    table = routes(MagicMock(), certificates=CertificateHandlers(None, None))
+    table = routes(MagicMock(), certificates=CertificateHandlers(None, None), env=EnvHandlers(None, None, None))
     public = {route.pattern for route in table if route.access != "c" and route.pattern.startswith("/v1/")}
     assert public == OPERATIONS.keys()
 
@@ -36,7 +37,7 @@ def test_responses_have_exactly_their_declared_fields(tmp_path):
         document = cluster.ask("alpha", "openapi.json")[1]
         assert document["paths"]["/v1/restore"]["post"]["security"] == [{"token": ["admin"]}]
         for pattern, methods in document["paths"].items():
-            is_covered_elsewhere = pattern == "/v1/projects/{project}"  # by test_projects.py
+            is_covered_elsewhere = pattern.startswith("/v1/projects/{project}")  # test_projects, test_stored_env
             if "get" in methods and OPERATIONS[pattern].response is not str and not is_covered_elsewhere:
                 path = pattern.removeprefix("/v1/").format(id="last", role="site", name="v1")
                 _, sent = wait_until(lambda path=path: (found := cluster.ask("alpha", path))[0] == 200 and found, path)

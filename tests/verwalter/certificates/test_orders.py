@@ -12,10 +12,12 @@ import pytest
 from acme.client import ClientNetwork
 from msgspec.structs import replace
 
-from manor.verwalter.certificates import policy, probe, replica, service, worker
-from manor.verwalter.certificates.replica import Replica, ReplicationFailed
+from manor.verwalter import replica
+from manor.verwalter.certificates import policy, probe, service, worker
+from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.service import CertificateService
 from manor.verwalter.certificates.state import State
+from manor.verwalter.replica import ReplicationFailed
 from manor.verwalter.settings import Acme
 from tests.verwalter.certificates.pebble import Pebble
 from tests.waiting import wait_until

@@ -50,6 +50,8 @@ export type Responses = {
   "/v1/certificates/add": Array<CertificateInfo>
   "/v1/certificates/remove": Array<CertificateInfo>
   "/v1/certificates/renew": Array<CertificateInfo>
+  "/v1/projects/{project}/env": ProjectEnv
+  "/v1/projects/{project}/env/edit": ProjectEnv
   "/v1/whoami": Caller
   "/v1/login": Caller
   "/v1/logout": Ok
@@ -290,6 +292,24 @@ export type Endpoint = {
   udp?: boolean
   loopback?: boolean
   summary?: string | null
+}
+
+export type EnvChange = {
+  revision: number
+  at: number
+  by: string
+  file: string
+  name: string
+  action: "added" | "changed" | "removed"
+}
+
+export type EnvEntry = {
+  file: string
+  name?: string
+  secret?: string | null
+  kind?: "env" | "executable" | "file" | "raw-env"
+  position?: number
+  revision?: number
 }
 
 export type Envelope = {
@@ -607,6 +627,7 @@ export type Origin = {
   compose_file?: string | null
   merged_files?: Array<string>
   env_files?: Array<string> | null
+  has_stored_env?: boolean
   variables?: Array<VariableSource> | null
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
@@ -704,6 +725,11 @@ export type Project = {
   volumes: Array<VolumeInfo>
   releases: Array<ReleaseInfo>
   guarantees?: Array<Guarantee>
+}
+
+export type ProjectEnv = {
+  entries?: Array<EnvEntry>
+  history?: Array<EnvChange>
 }
 
 export type ProjectSummary = {

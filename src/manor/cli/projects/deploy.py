@@ -132,7 +132,8 @@ def run_compose(
     try:
         session = await_session() if await_session else _connect(cluster_name, display)
     except ManorError:
-        compile_source(source, recall_facts(source), Review(display.say))  # errors in the file come first
+        if not source.project.wants_stored_env:  # or it lacks its variables
+            compile_source(source, recall_facts(source), Review(display.say))  # errors in the file come first
         raise
     return _change(session, project, source.options)
 

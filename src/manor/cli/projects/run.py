@@ -144,6 +144,8 @@ def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
 def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
     from manor.deployment.runs.local_changes import edited_mounts, undeployed_settings
 
+    if local.wants_stored_env:  # the local files say nothing about what a deployment would change
+        return
     version = view.project(local.name).version
     settings = undeployed_settings(context.agent, local.name, version, service, local.spec.services[service])
     if changed := [*settings, *edited_mounts(local, service, image)]:

@@ -90,6 +90,13 @@ CHANGES = Changes(
         "verwalter.views": "model.views.listings",
     },
     names={
+        "verwalter.api.certificates:BINARY": "verwalter.api.sealed_transport:BINARY",
+        "verwalter.api.certificates:SYNC_TIMEOUT_S": "verwalter.api.sealed_transport:SYNC_TIMEOUT_S",
+        "verwalter.certificates.replica:RECHECK_S": "verwalter.replica:RECHECK_S",
+        "verwalter.certificates.replica:RETRY_S": "verwalter.replica:RETRY_S",
+        "verwalter.certificates.replica:ReplicationFailed": "verwalter.replica:ReplicationFailed",
+        "verwalter.certificates.replica:Sync": "verwalter.replica:Sync",
+        "verwalter.certificates.replica:log": "verwalter.replica:log",
         "verwalter.api.actions:Acting": "ActionHandlers",
         "verwalter.api.actions:NOBODY": "UNNAMED_USERS",
         "verwalter.api.actions:SigningIn": "SessionHandlers",

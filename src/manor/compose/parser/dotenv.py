@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.compose.parser.interpolation import interpolate
-from manor.compose.parser.model import Diagnostics, located
+from manor.compose.parser.model import Diagnostics, FileSource, from_disk, located
 from manor.config.dialect import MIB
 from manor.config.errors import Position
 from manor.config.expansion import ExpansionBudget
@@ -36,9 +36,11 @@ def read_env_file(
     raw: bool = False,
     on_use: Callable[[str], object] = lambda _: None,
     budget: ExpansionBudget | None = None,
+    source: FileSource = from_disk,
 ) -> dict[str, str]:
     """Read a file; see `parse_env`. With `raw`, quotes and `$` are ordinary characters. Raises OSError."""
-    content = read_input(path, FILE_BYTES_MAX + 1)
+    private = source(path, "raw-env" if raw else "env")
+    content = read_input(path, FILE_BYTES_MAX + 1) if private is None else private.content
     text, error = decoded(content, shown)
     if len(content) > FILE_BYTES_MAX:
         error = Position(shown, 1, 1), "the file is larger than 1 MiB; pass large values as `secrets` or `configs`"
@@ -58,15 +60,18 @@ def parse_env(
     raw: bool = False,
     on_use: Callable[[str], object] = lambda _: None,
     budget: ExpansionBudget | None = None,
+    assignments: list[tuple[str, str]] | None = None,
 ) -> dict[str, str]:
     """Add the assignments to those of `earlier` files.
 
     References are looked up in `variables` first, and their names are passed to `on_use`.
+    Each name is appended to `assignments`, with its assignment as written.
     Raises ConfigError if the values exceed the `budget`, which by default is this file's own.
     """
     budget = budget or ExpansionBudget()
     text = text.replace("\r\n" if "\n" in text else "\r", "\n")
     values = dict(earlier)
+    assignments = [] if assignments is None else assignments
     scope = ChainMap(dict(variables), values)
     offset = counted = 0
     line = 1
@@ -82,6 +87,7 @@ def parse_env(
         name = located(key[1], at)
         offset = key.end()
         if not key[2]:
+            assignments.append((name, name))
             on_use(name)
             budget.spend(at, characters=len(name) + len(variables.get(name, "")), values=1)
             if name in variables:
@@ -98,6 +104,7 @@ def parse_env(
         else:
             diagnostics.error(at, f"the quoted value of {name} does not end; add the closing quote")
             break
+        assignments.append((name, text[key.start() : offset]))
         values[name] = _expand(name, value, at, scope, diagnostics, on_use) if expands else value
         budget.spend(at, characters=len(name) + len(values[name]), values=1 + value.count("$"))
     return values

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from manor.compose.parser import schema
 from manor.compose.parser.dotenv import read_env_file
 from manor.compose.parser.merge import RESET, Override, merge
-from manor.compose.parser.model import Data, Diagnostics, Located, Project, UserMap
+from manor.compose.parser.model import Data, Diagnostics, FileSource, Located, Project, UserMap, from_disk
 from manor.compose.parser.readers import Scope, is_null, read, text
 from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_environment, shown_path, variables_named
 from manor.compose.parser.stray_extensions import find_stray_extensions
@@ -50,6 +50,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     name: str | None = None
     local: bool = False  # for development: apply compose.override.yaml
     scheduled: bool = False  # keep services with `x-manor.schedule`, whatever their profiles
+    file_source: FileSource = from_disk  # of env files and the files of `secrets`
 
 
 def find_files(start: Path) -> list[Path]:
@@ -72,7 +73,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     env_files = [cwd / file for file in selection.env_files]
     directory = candidates[0].parent if candidates else cwd
     shell = Scope(directory, dict(environment), diagnostics, sources=dict.fromkeys(environment, (SHELL,)))
-    scope = _with_dotenv(shell, env_files)
+    scope = _with_dotenv(replace(shell, file_source=selection.file_source), env_files)
     if not files and (named := scope.use("COMPOSE_FILE")):
         separator = scope.variables.get("COMPOSE_PATH_SEPARATOR") or ":"
         files = [Path(os.path.normpath(cwd / file)) for file in named.split(separator)]
@@ -85,7 +86,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     name = scope.variables["COMPOSE_PROJECT_NAME"] = _project_name(selection.name, documents, scope, start)
     data = loader.merged(documents, scope, tuple(files))
     project = Project(name, scope.directory, start.file, data, scope.variables, scope.env_files, usage=scope.usage)
-    project = replace(project, merged_files=tuple(files[1:]))
+    project = replace(project, merged_files=tuple(files[1:]), file_source=selection.file_source)
 
     profiles = {*(selection.profiles or map(str.strip, (scope.use("COMPOSE_PROFILES") or "").split(",")))}
     services = project.data.setdefault("services", UserMap())
@@ -155,12 +156,12 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
     values: dict[str, str] = {}
     sources: dict[str, Sources] = {}
     used: set[str] = set()
-    for file in files or ([default] if default.is_file() or default.is_fifo() else []):
+    for file in files or ([default] if _exists(default, scope) else []):
         scope.env_files.append(file)
         try:
             merged = read_env_file(
                 file, shown_path(file), scope.variables, scope.diagnostics, earlier=values,
-                on_use=used.add, budget=scope.budget,
+                on_use=used.add, budget=scope.budget, source=scope.file_source,
             )  # fmt: skip
         except OSError as error:
             at = Position(shown_path(file), 1, 1)
@@ -176,6 +177,13 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
     for name in used:
         scope.use(name)
     return scope
+
+
+def _exists(dotenv: Path, scope: Scope) -> bool:
+    try:
+        return scope.file_source(dotenv, "env") is not None or dotenv.is_file() or dotenv.is_fifo()
+    except FileNotFoundError:
+        return False
 
 
 def _project_name(chosen: str | None, documents: list[nodes.Node], scope: Scope, at: Position) -> str:

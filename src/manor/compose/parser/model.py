@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -71,6 +73,22 @@ class Diagnostics:
             raise ConfigError(sorted(self.errors, key=lambda problem: problem.at))
 
 
+class PrivateFile(msgspec.Struct, frozen=True):
+    """An env file or a file of `secrets` that does not come from this computer."""
+
+    content: bytes
+    is_executable: bool = False
+
+
+FileUsage: TypeAlias = Literal["env", "raw-env", "file"]
+# Returns None for a file that is read from disk. Raises FileNotFoundError for one that must not be.
+FileSource: TypeAlias = Callable[[Path, FileUsage], PrivateFile | None]
+
+
+def from_disk(_path: Path, _usage: FileUsage) -> None:
+    """The default `FileSource`."""
+
+
 class Project(msgspec.Struct, frozen=True, dict=True):
     """A project with its files merged and its variables, paths, profiles and defaults resolved."""
 
@@ -83,6 +101,27 @@ class Project(msgspec.Struct, frozen=True, dict=True):
     inactive: Data = msgspec.field(default_factory=dict)  # the services of other profiles, unresolved
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)
     merged_files: tuple[Path, ...] = ()  # those after the first, in order
+    file_source: FileSource = from_disk
+
+    @property
+    def wants_stored_env(self) -> bool:
+        """Whether a deployment takes its private files from the cluster."""
+        extension = self.data.get("x-manor")
+        return isinstance(extension, dict) and extension.get("env") == "cluster"
+
+    def private_file(self, path: Path) -> PrivateFile | None:
+        """Ask the `file_source` if the path is that of an env file or a secret. Raises FileNotFoundError."""
+        if self.file_source is from_disk:
+            return None
+        secrets = (Path(secret.file) for secret in self.spec.secrets.values() if secret.file)
+        return self.file_source(path, "file") if path in (self.directory / ".env", *self.env_files, *secrets) else None
+
+    def is_replaced(self, path: Path) -> bool:
+        """Return whether the `file_source` replaces or hides a file that the project needs."""
+        try:
+            return self.private_file(path) is not None
+        except FileNotFoundError:
+            return os.path.isfile(path)
 
     @cached_property
     def spec(self) -> ProjectSpec:

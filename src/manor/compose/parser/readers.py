@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from manor.compose.parser.interpolation import interpolate, unset_warning
 from manor.compose.parser.merge import RESET, Override
-from manor.compose.parser.model import Data, Diagnostics, Located, UserMap, located
+from manor.compose.parser.model import Data, Diagnostics, FileSource, Located, UserMap, from_disk, located
 from manor.compose.parser.variable_usage import Reference, Sources, VariableUsage
 from manor.config.errors import Position, shortened
 from manor.config.expansion import ExpansionBudget
@@ -40,6 +40,7 @@ class Scope(msgspec.Struct, frozen=True):
     usage: VariableUsage = msgspec.field(default_factory=VariableUsage)  # shared too
     service: str | None = None  # that is being read
     budget: ExpansionBudget = msgspec.field(default_factory=ExpansionBudget)  # shared too
+    file_source: FileSource = from_disk
 
     def use(self, name: str) -> str | None:
         """Return a variable's value, and record that the project needs it."""

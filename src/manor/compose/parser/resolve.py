@@ -54,7 +54,7 @@ def resolve_environment(service: Data, scope: Scope) -> None:
         try:
             values = read_env_file(
                 Path(path), shown, known, scope.diagnostics, earlier=from_files, raw="format" in entry,
-                on_use=scope.use, budget=scope.budget,
+                on_use=scope.use, budget=scope.budget, source=scope.file_source,
             )  # fmt: skip
         except OSError as error:
             if entry.get("required", True) or not isinstance(error, FileNotFoundError):

@@ -120,17 +120,20 @@ class Compilation(ComposeSource, frozen=True):
         return [] if self.options.remove_orphans else list(self.native.orphans)
 
 
-def load_compose(options: DeployOptions) -> ComposeSource:
-    """Load the project of the working directory. Raises NoComposeFile."""
-    selection = Selection(
+def selection_of(options: DeployOptions) -> Selection:
+    return Selection(
         files=options.file,
         env_files=options.env_file,
         profiles=options.profile,
         name=options.project_name,
         scheduled=options.show != "compose",
     )
+
+
+def load_compose(options: DeployOptions) -> ComposeSource:
+    """Load the project of the working directory. Raises NoComposeFile."""
     diagnostics = Diagnostics()
-    project = load_project(Path.cwd(), os.environ, selection, diagnostics)
+    project = load_project(Path.cwd(), os.environ, selection_of(options), diagnostics)
     return ComposeSource(options, project, diagnostics, project_root(project))
 
 

@@ -13,7 +13,7 @@ from manor.client.connection import Connection
 from manor.compose.compiler import CompiledProject, explain_finding
 from manor.compose.mount_notices import describe_guesses
 from manor.compose.orphans import describe_orphans, volume_conflicts
-from manor.compose.parser.model import Project
+from manor.compose.parser.model import Project, from_disk
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
 from manor.deployment.assemble.compilation import Compilation
@@ -112,6 +112,8 @@ def describe_unplaceable(connection: Connection, project: Project, native: Compi
 
 def check_env_files(project: Project, options: DeployOptions, deployed: Container[str]) -> Iterator[Finding]:
     """Name the env files, and find another environment's secrets among them."""
+    if project.file_source is not from_disk:  # each project has its own in the cluster
+        return
     if files := dict.fromkeys(shown_path(file) for file in project.env_files):
         yield Finding(Severity.NOTICE, visible(f"variables are read from {', '.join(files)}"), project.name)
     if shared := find_shared_secrets(project, options, deployed):

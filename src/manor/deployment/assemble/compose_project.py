@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from manor.client.connection import Connection
 from manor.compose.build_access import build_credentials
 from manor.compose.current_tags import CurrentTags
-from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.parser.model import Diagnostics, Project, from_disk
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
@@ -103,7 +103,7 @@ class ComposeProject(Struct, frozen=True):
         origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
         return replace(
             found,
-            origin=origin,
+            origin=replace(origin, has_stored_env=project.file_source is not from_disk),
             root=compiled.root,
             volumes=compiled.native.volumes,
             is_named=bool(options.project_name),
@@ -134,6 +134,10 @@ def prepare_build(
     connection: Connection, source: ComposeSource, present: RoleInfo, version: str | None, review: Review
 ) -> Compilation:
     """Compile for this cluster, and write the files to build from. `present` is the role, running `version`."""
+    if source.project.wants_stored_env:
+        from manor.deployment.assemble.stored_source import load_with_stored_env
+
+        source = load_with_stored_env(connection, source, review)
     default = fetch_default_sandbox(connection)
     if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
         compile_source(source, recall_facts(source), review)  # errors in the file come first

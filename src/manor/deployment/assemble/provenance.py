@@ -86,7 +86,12 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str, *
         hazard = source_hazards.stale_checkout(name, ours, theirs, distance)
     if hazard is not None:
         yield Finding(Severity.HAZARD, hazard)
-    if running and (changed := source_hazards.env_files_changed(name, ours, theirs)):
+    if running and theirs.has_stored_env and not ours.has_stored_env:
+        problem = f"{name} runs with the cluster's variables, and this deployment would use this computer's"
+        yield Finding(
+            Severity.HAZARD, f"{problem}; to keep them, add `x-manor: {{ env: cluster }}` to the Compose file"
+        )
+    elif running and not ours.has_stored_env and (changed := source_hazards.env_files_changed(name, ours, theirs)):
         # `--strict` lets this pass, because a pipeline may use a new temporary file each time.
         yield Finding(Severity.WARNING if strict else Severity.HAZARD, changed)
 

@@ -2,73 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Final
-
-import aiohttp
-import msgspec
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.model.responses import CertificateInfo
-from manor.trust.errors import BadSeal
-from manor.trust.keys import PurposeKeys
 from manor.verwalter.api.forwarding import Forwarding
-from manor.verwalter.certificates.replica import ReplicationFailed, Sync
+from manor.verwalter.api.sealed_transport import SYNC_BYTES_MAX, SealedTransport
 from manor.verwalter.certificates.service import CertificateService, now_ms
-from manor.verwalter.certificates.state import Certificate, Step, encode
+from manor.verwalter.certificates.state import Certificate, State, Step
 from manor.verwalter.certificates.worker import run_in_worker
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
+from manor.verwalter.replica import ReplicationFailed, Sync
 
 SYNC_PATH: Final = "/v1/certificates/sync"
-SYNC_TIMEOUT_S: Final = 5.0
-SYNC_BYTES_MAX: Final = 32 << 20  # about 8,000 certificates
-BINARY: Final = "application/octet-stream"
 
 
-class PeerTransport:
-    """Carries the state between nodes. It holds private keys, so it is sealed with the cluster key."""
+class PeerTransport(SealedTransport[State]):
+    """Carries the certificates between nodes."""
 
     def __init__(self, node: Node, peers: Peers) -> None:
-        self._node, self._peers = node, peers
-
-    def term(self) -> int | None:
-        return self._node.election.epoch if self._node.is_leader else None
-
-    def peers(self) -> Collection[str]:
-        return self._node.membership.known
-
-    async def exchange(self, peer: str, message: Sync) -> Sync:
-        address = self._node.api_address(peer)
-        if address is None or peer not in self._node.membership.responsive:
-            raise ReplicationFailed(f"{peer} does not respond")
-        body, headers = self.seal(message), {"Content-Type": BINARY}
-        try:
-            async with (
-                asyncio.timeout(SYNC_TIMEOUT_S),
-                self._peers.request("POST", address, SYNC_PATH, to=peer, body=body, headers=headers) as response,
-            ):
-                response.raise_for_status()
-                return self.unseal(await response.read())
-        except (aiohttp.ClientError, OSError) as error:
-            raise ReplicationFailed(f"{address}: {error}") from error
-
-    def seal(self, message: Sync) -> bytes:
-        return self._keys().seal(b"", encode(message))
-
-    def unseal(self, sealed: bytes) -> Sync:
-        try:
-            return msgspec.json.decode(self._keys().open(b"", sealed), type=Sync)
-        except (BadSeal, msgspec.MsgspecError) as error:
-            raise ReplicationFailed(f"invalid certificate state: {error}") from error
-
-    def _keys(self) -> PurposeKeys:
-        if self._peers.cluster_keys is None:
-            raise ReplicationFailed("nodes need a cluster key to share certificates")
-        return self._peers.cluster_keys.purpose("certificates")
+        super().__init__(node, peers, "certificates", Sync[State])
 
 
 class CertificateHandlers:
@@ -131,11 +88,7 @@ class CertificateHandlers:
         return self._service.describe()
 
     def sync(self, request: Request) -> Response:
-        try:
-            response = self._service.replica.receive(self._transport.unseal(request.body))
-        except ReplicationFailed as error:
-            raise HttpProblem(503, str(error)) from error
-        return Response(body=self._transport.seal(response), content_type=BINARY)
+        return self._transport.respond(self._service.replica, request)
 
 
 def _field(request: Request, name: str) -> str:

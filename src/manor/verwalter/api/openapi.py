@@ -16,6 +16,7 @@ from manor.model import responses as models
 from manor.model.actions import ActionResult
 from manor.model.output_page import OutputPage
 from manor.model.schedule import Envelope
+from manor.model.stored_env import ProjectEnv
 from manor.model.views.announcements import Announcement
 from manor.model.views.overview import Project, ProjectSummary
 from manor.model.views.releases import ReleaseInfo
@@ -105,6 +106,10 @@ OPERATIONS: Final = {
     "/v1/certificates/add": Operation("Add a certificate", _CERTIFICATES, "", {"secret_pem": "KEY AND CHAIN"}),
     "/v1/certificates/remove": Operation("Remove an added certificate", _CERTIFICATES, "", {"domain": "example.com"}),
     "/v1/certificates/renew": Operation("Order a certificate now", _CERTIFICATES, "", {"domain": "example.com"}),
+    "/v1/projects/{project}/env": Operation("The project's private files and variables, with values", ProjectEnv),
+    "/v1/projects/{project}/env/edit": Operation(
+        "Store or remove some", ProjectEnv, "", {"entries": [{"file": ".env", "name": "A", "secret": "QT0x"}]}
+    ),
     "/v1/whoami": Operation("The authenticated user", models.Caller),
     "/v1/login": Operation("Exchange a token for a cookie", models.Caller, "", {"token": "NAME.SECRET"}),
     "/v1/logout": Operation("Delete the cookie", models.Ok, "", {}),

@@ -21,6 +21,7 @@ from manor.model.reports import REPORT_BYTES_MAX
 from manor.model.responses import Ok
 from manor.verwalter.api.actions import ACTION_BYTES_MAX, ActionHandlers, SessionHandlers
 from manor.verwalter.api.certificates import CertificateHandlers
+from manor.verwalter.api.env import EnvHandlers
 from manor.verwalter.api.forwarding import CantalProxy, Forwarding, blocking
 from manor.verwalter.api.history import HistoryHandlers
 from manor.verwalter.api.listeners import ListenerHandlers
@@ -64,7 +65,10 @@ class Parts:
 
 
 def routes(
-    parts: Parts, monitor: HealthMonitor | None = None, certificates: CertificateHandlers | None = None
+    parts: Parts,
+    monitor: HealthMonitor | None = None,
+    certificates: CertificateHandlers | None = None,
+    env: EnvHandlers | None = None,
 ) -> tuple[Route, ...]:
     """Return the route table.
 
@@ -151,6 +155,7 @@ def routes(
         Route("GET", "/v1/logs/shipped/{role}", within_token_limits(anywhere(blocking(logs.shipped)))),
         Route("GET", "/v1/audit", redacted(anywhere(blocking(logs.audit))), "a"),
         *(certificates.routes(forwarding) if certificates is not None else ()),
+        *(env.routes() if env is not None else ()),
         Route("GET", "/v1/whoami", sessions.whoami, "-"),
         Route("POST", "/v1/login", sessions.log_in, "-"),
         Route("POST", "/v1/logout", sessions.log_out, "-"),

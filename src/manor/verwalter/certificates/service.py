@@ -16,9 +16,10 @@ from manor.model.ingress.status import chain_checksum
 from manor.model.responses import CertificateInfo
 from manor.verwalter.certificates import policy
 from manor.verwalter.certificates.probe import find_obstacle
-from manor.verwalter.certificates.replica import Replica, ReplicationFailed
+from manor.verwalter.certificates.replica import Replica
 from manor.verwalter.certificates.state import Certificate, Order, State, Step, revise
 from manor.verwalter.certificates.worker import run_in_worker
+from manor.verwalter.replica import ReplicationFailed
 from manor.verwalter.settings import Acme
 
 log = logging.getLogger(__name__)

@@ -1,0 +1,33 @@
+"""Load a project with `x-manor.env: cluster` again, with the private files that the cluster keeps for it."""
+
+from __future__ import annotations
+
+from manor.client.connection import Connection
+from manor.compose.images import project_root
+from manor.compose.parser.model import Diagnostics
+from manor.compose.stored_files import Checkout, StoredFiles
+from manor.config.errors import visible
+from manor.deployment.assemble.compilation import ComposeSource, selection_of
+from manor.deployment.findings import Review
+from manor.deployment.release import DeployFailed
+from manor.deployment.stored_env import fetch_env
+from manor.findings import Finding, Severity
+
+
+def load_with_stored_env(connection: Connection, source: ComposeSource, review: Review) -> ComposeSource:
+    """Return the project as every clone of it sees it, and report what is left unused. Raises ManorError."""
+    name, options = source.name, source.options
+    push = f"manor env push -p {name}"
+    if options.env_file:
+        remedy = f"leave it out, after storing it with `{push} --env-file {options.env_file[0]}`"
+        raise DeployFailed(f"{name} takes its variables from the cluster, not from --env-file; {remedy}")
+    env = fetch_env(connection, name)
+    if not env.live:
+        remedy = f"store this directory's with `{push}`, or after a loss run `manor env restore -p {name}`"
+        raise DeployFailed(f"the cluster has no files or variables for {name}; {remedy}")
+    files = StoredFiles(Checkout(source.project.directory), env)
+    diagnostics = Diagnostics()
+    project = files.load(name, selection_of(options), diagnostics)
+    review.report([Finding(Severity.NOTICE, visible(f"using the cluster's {', '.join(env.files)}"), name)])
+    review.report(Finding(Severity.WARNING, visible(warning)) for warning in files.describe_unused())
+    return ComposeSource(options, project, diagnostics, project_root(project))
