@@ -54,16 +54,19 @@ def test_a_release_runs_until_it_has_drained_and_its_files_go_with_its_protectio
         assert await node.follow(second, draining=["web-a"]) == ["static/one.js", "static/two.js"]
         node.want(second)
         await node.until(lambda: list(node.store.list_stored()) == ["static/one.js"])
-        node.want(AssetSource("not-delivered-yet", second.setting, protection=1))
+        protected = msgspec.structs.replace(second, protection=1)
+        assert await node.follow(protected) == ["static/one.js"], "it was public"
+        node.want(AssetSource("not-delivered-yet", second.setting, protection=2))
         await node.until(lambda: not node.served.exists())
 
     node.play(scenario)
 
 
-@pytest.mark.parametrize("change", [{"setting": "/app/static/js:/static/js"}, {"protection": 1}])
+@pytest.mark.parametrize("change", [{"setting": "/app/static/js:/static/js"}, {"protection": 0}, {"protection": 2}])
 def test_nothing_is_kept_from_a_release_with_another_directory_or_protection(tmp_path, change):
     node = Node(tmp_path)
     first, second = node.release("v1", {"one.js": "1"}), node.release("v2", {"config.json": "private", "js/A.JS": "2"})
+    first, second = (msgspec.structs.replace(source, protection=1) for source in (first, second))
 
     async def scenario():
         assert await node.follow(first, second) == ["static/config.json", "static/js/A.JS", "static/one.js"]

@@ -50,5 +50,5 @@ def test_a_wrong_path_is_named(check):
 
 
 @pytest.mark.parametrize("status", [302, 400, 401, 503])
-def test_another_response_proves_nothing(check, status):
-    assert check("assets", (status, "text/html")) is None
+def test_another_response_leaves_a_doubt(check, status):
+    assert not check("assets", (status, "text/html")).is_certain

@@ -5,10 +5,12 @@ import copy
 import pytest
 
 from manor.model.ingress.assets import AssetSource, sources_digest
+from manor.model.ingress.routes import declared_routes
 from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
 SETTING = "/app/static:/static"
+OLD, NEW = ({"me": "{SHA}" + letter * 27 + "="} for letter in "on")
 BOTH = [AssetSource("web.v1", SETTING), AssetSource("web.v2", SETTING)]
 
 
@@ -67,22 +69,50 @@ def test_nothing_is_kept_of_a_release_that_removes_the_setting(shop):
     assert sources(shop) == {"web": BOTH[1:]}
 
 
-def test_nothing_is_kept_during_an_update_that_changes_which_paths_are_protected(shop):
-    def deploy_routes(version, *routes, **others):
-        web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | route for route in routes]}
-        daemons = FIRST["daemons"] | {"web": {"image": f"web.{version}", "assets": SETTING}}
-        shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web, **others}})
-        during = sources(shop)
-        assert shop.run(120) == version
-        return len(during.get("web", ()))
+def deploy_routes(shop, version, *routes, **others):
+    """Return the number of sources and the protection by address during the update."""
+    web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | route for route in routes]}
+    daemons = FIRST["daemons"] | {"web": {"image": f"web.{version}", "assets": SETTING}}
+    shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web, **others}})
+    during = sources(shop)
+    declared = declared_routes("shop/web", shop.play.schedule["roles"]["shop"]["services"]["web"])
+    assert shop.run(120) == version
+    protected = {one.address: (one.options.allow, one.options.basic_auth) for one in declared if one.is_protected}
+    return len(during.get("web", ())), protected
 
-    assert deploy_routes("v2", {}) == 2
-    assert deploy_routes("v3", {}, {"path": "/static/admin", "allow": ["192.0.2.1"]}) == 0
-    assert deploy_routes("v4", {}, {"path": "/static/admin", "allow": ["192.0.2.2"]}) == 2
-    assert deploy_routes("v5", {}) == 0
-    admin = {"routes": [{"domain": "shop.test", "path": "/static/admin", "allow": ["192.0.2.1"]}]}
-    assert deploy_routes("v6", {}, admin=admin) == 0
-    assert deploy_routes("v7", {}, admin={}) == 0
+
+def test_only_public_files_are_kept_during_an_update_that_changes_a_protection(shop):
+    def count(*arguments, **others):
+        return deploy_routes(shop, *arguments, **others)[0]
+
+    private = {"path": "/static/admin", "allow": ["192.0.2.1"]}
+    assert count("v2", {}) == 2
+    assert count("v3", {}, private) == 1
+    assert count("v4", {}, private) == 2
+    assert count("v5", {}, private | {"allow": ["192.0.2.2"]}) == 0
+    assert count("v6", {}, private | {"basic-auth": OLD}) == 0
+    assert count("v7", {}, private | {"basic-auth": NEW}) == 0
+    assert count("v8", {}) == 1
+    assert count("v9", {}, admin={"routes": [{"domain": "shop.test"} | private]}) == 1
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "during"),
+    [
+        ([{}], [{"basic-auth": NEW}], {"shop.test": (None, NEW)}),
+        ([{"basic-auth": OLD}], [{}], {"shop.test": (None, OLD)}),
+        ([{"basic-auth": OLD}], [{"basic-auth": NEW}], {"shop.test": (None, NEW)}),
+        ([{"allow": ["10.0.0.0/8"]}], [{"basic-auth": NEW}], {"shop.test": (("10.0.0.0/8",), NEW)}),
+        ([{"allow": ["10.0.0.0/8", "::1"]}], [{"allow": ["10.1.0.0/16"]}], {"shop.test": (("10.1.0.0/16",), None)}),
+        ([{"allow": ["10.1.0.1"]}], [{"allow": ["0.0.0.0/0"]}], {"shop.test": (("10.1.0.1/32",), None)}),
+        ([{"allow": ["10.1.0.1"]}], [{"allow": ["10.1.0.2"]}], {"shop.test": (("0.0.0.0/32",), None)}),
+        ([{}, {"path": "/api"}], [{"basic-auth": NEW}], {"shop.test": (None, NEW), "shop.test/api": (None, NEW)}),
+        ([{"basic-auth": OLD}, {"path": "/api"}], [{"basic-auth": NEW}, {"path": "/api"}], {"shop.test": (None, NEW)}),
+    ],
+)
+def test_a_request_passes_the_protection_of_both_releases(shop, before, after, during):
+    deploy_routes(shop, "v2", *before)
+    assert deploy_routes(shop, "v3", *after)[1] == during
 
 
 def test_the_digest_is_that_of_the_first_release_that_had_one():

@@ -177,8 +177,8 @@ def test_a_removed_allow_list_lasts_while_a_404_can_be_repeated_on_the_old_relea
     assert protection(draining) == protection(derive_with(later, "b", draining)) == {"a.test/private": "192.0.2.1"}
     assert "errors" not in draining
     assert protection(derive_with(later, "b", draining, state="stopping", drained=True)) == {}
-    changed = derive_with({"path": "/private", "allow": ["192.0.2.2"]}, "b", both, state="stopping")
-    assert protection(changed) == {"a.test/private": "192.0.2.2"}
+    widened = derive_with({"path": "/private", "allow": ["192.0.2.0/24"]}, "b", both, state="stopping")
+    assert protection(widened) == {"a.test/private": "192.0.2.1/32"}
 
 
 def test_compress_is_stored_where_an_older_node_does_not_stumble_over_it():

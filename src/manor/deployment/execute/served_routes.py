@@ -52,20 +52,26 @@ def check_served(
     _require_served(report)
 
 
-def check_assets_served(connection: Connection, role: str) -> None:
-    """Raise DeployFailed if a service does not offer its assets at the URL path of its setting."""
-    unserved = fetch_if_known(connection, f"/v1/delivery/assets/{role}", list[UnservedAsset])
-    if unserved:
-        raise DeployFailed("\n".join(visible(_describe_unserved(role, asset)) for asset in unserved))
+def check_assets_served(connection: Connection, role: str, warn: Callable[[str], None]) -> None:
+    """Raise DeployFailed if a service lacks its assets at the URL path of its setting, and warn if it may."""
+    unserved = fetch_if_known(connection, f"/v1/delivery/assets/{role}", list[UnservedAsset]) or []
+    for asset in unserved:
+        if not asset.is_certain:
+            warn(_describe_unserved(role, asset))
+    if wrong := [asset for asset in unserved if asset.is_certain]:
+        raise DeployFailed("\n".join(_describe_unserved(role, asset) for asset in wrong))
 
 
 def _describe_unserved(role: str, asset: UnservedAsset) -> str:
     if asset.status is None:
         cause = f"none of its routes covers {asset.path}"
     else:
-        cause = f"it answers {asset.path} with {'a page' if asset.status == 200 else asset.status}"
-    remedy = "after the colon in `assets`, write the path at which the server offers that directory"
-    return f"{role}/{asset.daemon} runs, but open pages will lose its assets: {cause}; {remedy}"
+        response = {0: "nothing", 200: "a page"}.get(asset.status, asset.status)
+        cause = f"it answers {asset.path} with {response}"
+    effect = f"open pages {'will' if asset.is_certain else 'may'} lose its assets"
+    remedy = "in `assets`, name a public directory and the path at which the server offers it"
+    risk = "the next release with this line makes those files public"
+    return visible(f"{role}/{asset.daemon} runs, but {effect}: {cause}; {remedy}, because {risk}")
 
 
 def _observe(connection: Connection, routes: Sequence[Route]) -> RouteReport:

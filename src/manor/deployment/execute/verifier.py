@@ -190,7 +190,7 @@ def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
         session.display.say(visible(line))
     for goal in goals:
         if goal.has_assets:
-            check_assets_served(session.connection, goal.project)
+            check_assets_served(session.connection, goal.project, session.warn)
         if goal.routes is not None or (goal.served is not None and not goal.served):
             continue
         try:

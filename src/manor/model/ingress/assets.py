@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 
 KEPT_DAYS: Final = 7
@@ -56,16 +57,25 @@ class AssetSource(msgspec.Struct, frozen=True):
 
     @property
     def scope(self) -> str:
-        """What the release makes public, and to whom. Its files are kept only while that stays the same."""
+        """What the release makes public, and to whom."""
         return f"{self.protection} {self.setting}"
+
+    def may_keep(self, earlier: AssetSource) -> bool:
+        """Return whether this release may go on serving another's files. Those that were public always stay."""
+        return self.setting == earlier.setting and earlier.protection in (0, self.protection)
 
 
 class UnservedAsset(msgspec.Struct, frozen=True):
-    """A file that a service does not offer at the URL path which its setting gives."""
+    """A file that a service has not sent at the URL path which its setting gives."""
 
     daemon: str
     path: str
-    status: int | None  # 404, or 200 for a page in its place. None: no route leads to that path
+    status: int | None  # 200 for a page in its place, and 0 without a response. None: no route leads to that path
+
+    @property
+    def is_certain(self) -> bool:
+        """Whether the path is wrong. After a redirect or a refusal, the server may only want a login."""
+        return self.status in (None, 200, 404)
 
 
 def parse_assets(setting: str) -> tuple[str, str]:
@@ -93,15 +103,16 @@ def find_excess(sizes: Collection[int]) -> str | None:
 
 
 def protection_digest(routes: Mapping[str, Sequence[Route]]) -> int:
-    """Return a checksum of which HTTP routes, by daemon, need a password or an allowed address. 0 if none does."""
+    """Return a checksum of the HTTP routes, by daemon, and of their passwords and allow lists. 0 if there are none."""
     served = [(daemon, route) for daemon, own in routes.items() for route in own if route.is_http]
     if not any(route.is_protected for _, route in served):
         return 0
-    keys = (
-        (daemon, str(route), route.is_protected, bool(route.options and route.options.strip_path))
-        for daemon, route in served
-    )
-    return zlib.crc32(msgspec.json.encode(sorted(keys)))
+    keys = []
+    for daemon, route in served:
+        options = route.options or RouteOptions()
+        key = daemon, str(route), options.strip_path, options.basic_auth, sorted(options.allow or ())
+        keys.append(msgspec.json.encode(key, order="sorted"))
+    return zlib.crc32(b"".join(sorted(keys)))
 
 
 def sources_digest(sources: Sequence[AssetSource]) -> int:

@@ -10,7 +10,11 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+import msgspec
+
 from manor.model.declaration import Daemon
+from manor.model.ingress.protection import protect_for_both
+from manor.model.ingress.route_options import DeclaredRoute
 from manor.model.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
 from manor.model.ingress.status import routes_digest
 from manor.model.role_state import Slot
@@ -100,6 +104,32 @@ def routes_in_slot(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
     """Return the routes that one release declares for a daemon."""
     routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
     return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
+
+
+def routes_for_both(role: RoleRound, daemon: str) -> list[DeclaredRoute]:
+    """Return a daemon's routes with the protection of both releases, during an update that changes it."""
+    update = role.state.update
+    if update is None:
+        return []
+    by_slot = {
+        name: routes_in_slot(daemon, declared, slot)
+        for name, slot in role.state.slots.items()
+        if (declared := role.role_of(slot).daemons.get(daemon)) is not None
+    }
+    earlier, later = by_slot.get(update.shrinking, []), by_slot.get(update.growing, [])
+    if earlier == later or not (earlier and later):
+        return []
+    serving_first = [*by_slot[role.state.slot], *earlier, *later]
+    combined = [protect_for_both(route, earlier, later) for route in serving_first]
+    first = {str(route): route for route in reversed(combined) if route.is_protected}
+    return [_as_declared(route) for route in first.values()]
+
+
+def _as_declared(route: Route) -> DeclaredRoute:
+    assert route.domain is not None and route.options is not None
+    options = msgspec.structs.asdict(route.options)
+    sticky = route.sticky or False
+    return DeclaredRoute(**options, domain=route.domain, port=route.target, sticky=sticky, scheme=route.scheme)
 
 
 def _has_taken_over(role: RoleRound, daemon: str) -> bool:

@@ -106,7 +106,7 @@ class AssetKeeper:
             outdated = [
                 name
                 for name, service in self._services.items()
-                if name not in wanted or service.store.scope not in (None, wanted[name].sources[0].scope)
+                if name not in wanted or not service.store.may_serve(wanted[name].sources)
             ]
             for name in outdated:
                 await self._remove(name)

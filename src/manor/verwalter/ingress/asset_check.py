@@ -20,9 +20,9 @@ _IS_HTML: Final = re.compile(rb"^content-type:[ \t]*text/html", re.IGNORECASE | 
 
 
 def find_unserved(virtual_ip: str, routes: Sequence[Route], paths: Iterable[str]) -> UnservedAsset | None:
-    """Return an asset if the service evidently lacks all that are tried. Blocks.
+    """Return an asset unless the service sends one of those that are tried. Blocks.
 
-    `routes` are the service's, and `paths` are as it gets them. A redirect, a refusal or silence proves nothing.
+    `routes` are the service's, and `paths` are as it gets them.
     """
     forwarded = [route for route in routes if route.is_http and not (route.options and route.options.redirect)]
     tried = sorted(paths, key=lambda path: (not path.endswith((".js", ".css")), path))[:_FILES_TRIED]
@@ -36,7 +36,7 @@ def find_unserved(virtual_ip: str, routes: Sequence[Route], paths: Iterable[str]
                     return None
                 break
         unserved.append(UnservedAsset(routes[0].service.partition("/")[2], path, status))
-    return next(iter(unserved), None)
+    return min(unserved, key=lambda asset: asset.is_certain, default=None)
 
 
 def _public_path(route: Route, path: str) -> str | None:
@@ -49,7 +49,7 @@ def _public_path(route: Route, path: str) -> str | None:
 
 
 def _missing_status(response: bytes) -> int | None:
-    """Return the status of a response that says that there is no such file. A single-page server sends its index."""
+    """Return the status of a response that is not the file. A single-page server sends its index instead."""
     head = response.partition(b"\r\n\r\n")[0]
-    status = int(match[1]) if (match := _STATUS.match(head)) else None
-    return status if status == 404 or (status == 200 and _IS_HTML.search(head)) else None
+    status = int(match[1]) if (match := _STATUS.match(head)) else 0
+    return None if status == 200 and not _IS_HTML.search(head) else status

@@ -45,14 +45,18 @@ class AssetStore:
 
     @property
     def scope(self) -> str | None:
-        return self.sources[0].scope if self.sources else None
+        return self.sources[-1].scope if self.sources else None
+
+    def may_serve(self, sources: Sequence[AssetSource]) -> bool:
+        """Return whether what it has may stay under these releases, of which the last is the newest."""
+        return all(map(sources[-1].may_keep, self.sources))
 
     def apply(self, sources: Sequence[AssetSource], image_dir: Path) -> None:
         """Serve what only some of these running releases have, and what only the last ones had.
 
-        They all have the store's scope, if it has one. Raises ManorError for a release beyond the limit.
+        The store `may_serve` them. Raises ManorError for a release beyond the limit.
         """
-        assert self.scope in (None, sources[0].scope)
+        assert self.may_serve(sources)
         if not self.sources:  # nothing says who may see files that are left here
             remove_tree(self._directory)
         retired = [source for source in self.sources if source not in sources]

@@ -5,9 +5,11 @@ A service with HTTP routes keeps both addresses between its updates, so the ingr
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from manor.model.ingress.protection import protect_for_both
 from manor.model.ingress.routes import Route
 from manor.model.network.service_map import ReleaseIp, Service
 from manor.model.reports import Instance
@@ -34,15 +36,17 @@ def keep_protection(wanted: Sequence[Route], held: Sequence[Route], services: Ma
 
     The new release may have deleted what they protect, and its 404 would be repeated on the old one.
     """
-    protected = {(route.service, str(route)) for route in wanted if route.is_protected}
-    owners = {str(route): route.service for route in wanted}
-    kept = {
-        (route.service, str(route)): route
-        for route in held
-        if route.is_protected and route.service in services and _has_replaced_release(services[route.service])
-        if (route.service, str(route)) not in protected and owners.get(str(route), route.service) == route.service
-    }
-    return [*kept.values(), *(route for route in wanted if (route.service, str(route)) not in kept)]
+    earlier: dict[str, list[Route]] = defaultdict(list)
+    for route in held:
+        if route.service in services and _has_replaced_release(services[route.service]):
+            earlier[route.service].append(route)
+    addresses = set(map(str, wanted)) if earlier else set()
+    removed = [route for own in earlier.values() for route in own if route.is_protected and str(route) not in addresses]
+    later = {service: [route for route in wanted if route.service == service] for service in earlier}
+    return [
+        protect_for_both(route, earlier[route.service], later[route.service]) if route.service in earlier else route
+        for route in (*wanted, *removed)
+    ]
 
 
 def _has_replaced_release(service: Service) -> bool:

@@ -14,11 +14,15 @@ from manor.model.rules.role import RoleRound
 def asset_sources(role: RoleRound) -> dict[str, list[AssetSource]]:
     """Return the sources of each daemon that has the setting in a running release.
 
-    It has none during an update that changes their scope: only one release's routes can be in force.
+    During an update, only the files that both releases may serve are kept: either may be the one that stays.
     """
     daemons = sorted({daemon for slot in role.state.slots.values() for daemon in slot.daemons})
-    sources = {daemon: list(dict.fromkeys(_sources_of(role, daemon))) for daemon in daemons}
-    return {daemon: found for daemon, found in sources.items() if len({source.scope for source in found}) == 1}
+    sources = {}
+    for daemon in daemons:
+        running = list(dict.fromkeys(_sources_of(role, daemon)))
+        if kept := [source for source in running if all(other.may_keep(source) for other in running)]:
+            sources[daemon] = kept
+    return sources
 
 
 def find_nodes_without_assets(role: RoleRound) -> set[str]:

@@ -24,7 +24,7 @@ from manor.model.role_errors import RoleError
 from manor.model.role_state import Failure, Setup
 from manor.model.rules import pacing
 from manor.model.rules.daemon_ports import listening_ports, routes_with_ports
-from manor.model.rules.handover import is_predecessor, moved_ports, standby_routes
+from manor.model.rules.handover import is_predecessor, moved_ports, routes_for_both, standby_routes
 from manor.model.rules.nodes import Node
 from manor.model.rules.port_evidence import expected_ports, returning_ports
 from manor.model.rules.role import RoleRound
@@ -289,6 +289,8 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
     for key, standby in standby_routes(role).items():
         found[key]["standby_routes"] = standby
     for key, service in found.items():
+        if stricter := routes_for_both(role, key):
+            service["routes"] = [*stricter, *service.get("routes", ())]  # of two protected ones, the first counts
         moves = moved_ports(role, key)
         if moves:
             service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
