@@ -9,6 +9,7 @@ from manor.databases.engines import SERVERS
 from manor.databases.redis import REDIS
 from manor.databases.sources import Source, find_miss
 from manor.databases.survey import current_in, find_servers, survey, table_sizes
+from manor.lithos.instance.database_files import looks_like_database
 
 POSTGRES = "PG_VERSION global/pg_control base/1/PG_VERSION base/1/1259 base/5/PG_VERSION base/5/1259"
 MYSQL = "ibdata1 mysql.ibd mysql/user.frm sys/sys_config.ibd shop/db.opt mysql.sock@"
@@ -121,3 +122,8 @@ def test_a_server_does_not_find_its_data_in_that_of_another_engine(tmp_path):
     stored = current_in(survey(tmp_path))
     assert find_miss(Source("MariaDB or MySQL", "."), stored) is None
     assert find_miss(Source("PostgreSQL", "."), stored).content is None
+
+
+@pytest.mark.parametrize("header", [b"REDIS0011", b"VALKEY080"])
+def test_a_snapshot_under_any_name_is_a_database_among_shipped_files_too(header):
+    assert looks_like_database("cache", header)

@@ -34,7 +34,7 @@ _DEFAULTS: Final = {"dir": ".", "appendonly": "no", "dbfilename": "dump.rdb", "a
 _REQUIREPASS: Final = r"""(?m)^[^#\n]*?requirepass[ \t]+(?:"([^"\n]*)"|'([^'\n]*)'|(\S+))"""
 _MANIFEST: Final = ".manifest"  # follows the log's name, since Redis 7
 _LOG_PART: Final = re.compile(r"\.[0-9]+\.incr\.aof\Z")
-_SNAPSHOT_HEADER: Final = re.compile(rb"REDIS[0-9]{4}|VALKEY[0-9]{3}")
+SNAPSHOT_HEADER: Final = re.compile(rb"REDIS[0-9]{4}|VALKEY[0-9]{3}")
 _START_BYTES: Final = 4096
 # From Redis's rdb.h:
 _AUXILIARY_FIELD: Final = 0xFA
@@ -62,7 +62,7 @@ def _find_contents(top: int, entries: Entries, reads_headers: bool) -> Iterator[
             continue
         if name.endswith(".aof"):
             yield _content(top, [name], log=name)
-        elif reads_headers and _SNAPSHOT_HEADER.match(read_start(top, name, _START_BYTES)):
+        elif reads_headers and SNAPSHOT_HEADER.match(read_start(top, name, _START_BYTES)):
             yield _content(top, [name], snapshot=name)
     for directory in (name for name in files.subdirectories(entries) if reads_headers or name.startswith("append")):
         for log, parts in _logs_among(list_entries(top, directory)).items():
@@ -92,7 +92,7 @@ def _content(top: int, paths: list[str], *, snapshot: str = "", log: str = "") -
 
 def _is_empty(start: bytes) -> bool:
     """Return whether a file has nothing, or only a snapshot that ends after its auxiliary fields."""
-    header = _SNAPSHOT_HEADER.match(start)
+    header = SNAPSHOT_HEADER.match(start)
     if header is None:
         return not start
     position = header.end()

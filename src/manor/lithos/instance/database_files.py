@@ -13,6 +13,7 @@ from typing import Final
 
 from manor.databases.engines import directory_owner
 from manor.databases.files import list_entries
+from manor.databases.redis import SNAPSHOT_HEADER
 from manor.databases.sqlite import SQLITE_HEADER
 from manor.kernel.live_tree import opened_file
 
@@ -20,7 +21,6 @@ _HEADER_BYTES: Final = 32
 _SIGNATURES: Final = (  # offset and bytes
     (0, SQLITE_HEADER),
     (0, b"H:2,"),  # H2
-    (0, b"REDIS00"),
     (1, b"\x9a\x57\x13"),  # GDBM
     (8, b"DUCK"),
     (12, struct.pack("<I", 0x053162)),  # Berkeley DB, B-tree
@@ -73,7 +73,9 @@ class Databases:
 
 def looks_like_database(path: str, header: bytes) -> bool:
     """Return whether a file's name or first bytes say so. An empty or encrypted database has no signature."""
-    return path.lower().endswith(_EXTENSIONS) or any(header.startswith(magic, at) for at, magic in _SIGNATURES)
+    if path.lower().endswith(_EXTENSIONS) or SNAPSHOT_HEADER.match(header):
+        return True
+    return any(header.startswith(magic, at) for at, magic in _SIGNATURES)
 
 
 def _is_text(start: bytes) -> bool:
