@@ -126,12 +126,18 @@ class Manor:
 
     @contextlib.contextmanager
     def building_with(self, engine: Docker) -> Iterator[None]:
-        before = self.images, self._builder
+        """Share the engine's loopback, as on a computer that has Docker. Only ssh stays in this machine's network."""
+        before = self.images, self._builder, self._prefix
+        engine_pid = engine.cluster.record.running[engine.cluster.names[0]].pid
         with tempfile.TemporaryDirectory() as client:
+            ssh = Path(client, "ssh")
+            ssh.write_text(f'#!/bin/sh\nexec nsenter --net=/proc/{os.getpid()}/ns/net {shutil.which("ssh")} "$@"\n')
+            ssh.chmod(0o755)
             self._builder = docker.client_environment(engine.cluster, Path(client)) | {"MANOR_BUILDER": "docker"}
+            self._prefix = ["nsenter", f"--net=/proc/{engine_pid}/ns/net"]
             self.images = engine.images
             yield
-        self.images, self._builder = before
+        self.images, self._builder, self._prefix = before
 
     @contextlib.contextmanager
     def building_with_debian_13(self) -> Iterator[None]:
@@ -349,7 +355,7 @@ def _engine_row(project: Project, engine: Docker, store: str, runs: int, at_most
     docker.choose_image_store(engine.cluster, store)
     engine.load(project.directory)
     with project.sides[0].building_with(engine):
-        project.measure(1, code=True)
+        project.measure(2, code=True)  # the classic store pushes every layer once, in the second build
         return _change_row(f"  one line, built by Docker, {store} store", project, runs, at_most)
 
 
