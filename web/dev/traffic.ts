@@ -14,7 +14,8 @@ export const INCIDENT: Outage = { from: FROM, to: FROM + 20_000, version: "v2.1"
 export const FAILED_RELEASE: ReleaseInfo = {
   version: "v2.1",
   result: "failed",
-  reason: "web failed 50 % of its requests; the rollback is safe, because the schema of db is unchanged",
+  reason:
+    "web failed 50 % of its requests; the schema and known migration tables of db are unchanged; rows, files and queues were not compared",
   origin: { deployer: "bob@example.com", deployed_at: FROM, commit: idOf("v2.1"), subject: "Cache the cart" },
   periods: [{ since: FROM, until: INCIDENT.to }],
   follows: "v2",

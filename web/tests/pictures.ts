@@ -45,9 +45,9 @@ for (const [name, path, shows, height, first] of address === undefined ? [] : PI
 // The demo runs no Compose project, so this one comes from the simulated cluster.
 const mock = await new MockServer({ world: new World({ project: true }), playground: false }).start()
 for (const colorScheme of ["light", "dark"] as const) {
-  const page = await browser.newPage({ colorScheme, viewport: { width: 1200, height: 1300 } })
+  const page = await browser.newPage({ colorScheme, viewport: { width: 1200, height: 1500 } })
   await page.goto(`${mock.url}/project?name=shop&span=24+h`)
-  await page.getByText("Release v2.1").waitFor()
+  await page.getByRole("list", { name: "Periods with errors" }).getByText("v2.1", { exact: true }).waitFor()
   await page.screenshot({ path: join(FOLDER, `project${colorScheme === "dark" ? "-dark" : ""}.png`) })
   await page.close()
 }

@@ -41,7 +41,7 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   )
   assert.match(
     await row(page, "Releases", "v3").innerText(),
-    /Show prices with tax\s+updated web\s+ann@example.com\s+current/,
+    /^Show prices with tax v3 [0-9a-f]{8}\s+updated web\s.*\sann@example.com\s+current/,
   )
   assert.match(
     await page.getByRole("region", { name: "Guarantees" }).innerText(),
@@ -60,10 +60,26 @@ test("a project shows its URLs, services, volumes and releases, in Compose's wor
   assert.doesNotMatch(await page.getByRole("log").innerText(), /web\./)
 })
 
+test("the first screen sums a project up, and links to the rest of the page", async (t) => {
+  const { page } = await visit(t, "/project?name=shop", PROJECT, {}, { viewport: { width: 1280, height: 800 } })
+  const summary = page.getByRole("navigation", { name: "Summary" })
+  assert.match(
+    await summary.innerText(),
+    /^Release\s+Show prices with tax v3 .* by ann@example.com, .*\s+Services\s+.*db.*\s+Protection\s+data: continuous/,
+  )
+  const { y, height } = (await summary.boundingBox())!
+  assert.ok(y + height < 800)
+  for (const link of await summary.getByRole("link").all()) {
+    await link.click()
+    const top = (await page.locator((await link.getAttribute("href"))!).boundingBox())!.y
+    assert.ok(-1 < top && top < 800, `${await link.innerText()} is at ${top}`)
+  }
+})
+
 test("last night's errors lead to their release, access log and output, also from a two-week graph", async (t) => {
   const { page, world, expected } = await visit(t, "/project?name=shop", PROJECT)
   const incident = page.getByRole("list", { name: "Periods with errors" })
-  await incident.getByText("Release v2.1").waitFor()
+  await incident.getByText("Cache the cart").waitFor()
   assert.match(await incident.innerText(), /web on v2.1: 200 of 400 requests failed \(50 %\)[^]*Cache the cart/)
   await incident.getByRole("link", { name: "Graphs and logs" }).click()
   const minute = page.getByRole("region", { name: "The minute from" })
@@ -82,7 +98,7 @@ test("last night's errors lead to their release, access log and output, also fro
   const errors = page.getByRole("figure").filter({ hasText: "Errors (5xx) per 1 h 24 min" })
   const marker = (await errors.getByRole("link", { name: /deployed v2.1/ }).boundingBox())!
   await page.mouse.click(marker.x + 2, marker.y + 60)
-  await minute.getByText("Release v2.1").waitFor()
+  await minute.getByText("Cache the cart").waitFor()
   assert.equal(Date.parse(new URL(page.url()).searchParams.get("at")!), INCIDENT.from - 10_000)
 
   await page.getByText("worse than v2, rolled back").click()

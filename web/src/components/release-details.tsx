@@ -1,5 +1,5 @@
 /** The facts of one release: its commit, changes, result, and the verdict of the watch. */
-import type { Evidence, Origin, ReleaseInfo, Verdict } from "../api/types.ts"
+import type { Evidence, ReleaseInfo, Verdict } from "../api/types.ts"
 import { listed, plural, time } from "../lib/format.ts"
 import { Prose } from "./prose.tsx"
 
@@ -12,10 +12,10 @@ const TONES: Partial<Record<ReleaseInfo["result"], string>> = {
 }
 
 export function ReleaseSummary({ release }: { release: ReleaseInfo }) {
-  const { version, origin } = release
+  const { origin } = release
   return (
     <div>
-      <strong>Release {version}</strong> {origin?.commit && <Commit origin={origin} />}
+      <ReleaseName release={release} />
       {origin && (
         <div class="small soft">
           deployed {time(origin.deployed_at)} by {origin.deployer}
@@ -86,14 +86,18 @@ function describeEvidence({
   return `${service}: ${requests || old.requests ? failed : ""}${crashed}`
 }
 
-export function Commit({ origin: { commit, subject, branch, dirty } }: { origin: Origin }) {
+/** People know a release by its commit message, and commands by its version. */
+export function ReleaseName({ release: { version, origin } }: { release: ReleaseInfo }) {
+  const { commit, subject, branch, dirty } = origin ?? {}
   return (
     <>
-      <span class="mono soft" title={branch ? `${commit} on ${branch}` : commit!}>
-        {commit!.slice(0, 8)}
-      </span>{" "}
-      <span>{subject}</span>
-      {dirty && <div class="small warning">with uncommitted changes</div>}
+      {subject && <strong>{subject}</strong>} <span class="mono nowrap">{version}</span>{" "}
+      {commit && (
+        <span class="mono soft" title={branch ? `${commit} on ${branch}` : commit}>
+          {commit.slice(0, 8)}
+        </span>
+      )}
+      {dirty && <span class="small warning"> with uncommitted changes</span>}
     </>
   )
 }

@@ -3,7 +3,7 @@ import { useState } from "preact/hooks"
 import type { Project, ReleaseInfo } from "../api/types.ts"
 import { time } from "../lib/format.ts"
 import { ActionButton } from "./dialog.tsx"
-import { Changes, Commit, Result, WatchVerdict } from "./release-details.tsx"
+import { Changes, ReleaseName, Result, WatchVerdict } from "./release-details.tsx"
 
 const SHOWN_AT_FIRST = 5
 
@@ -17,9 +17,8 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
         <table class="releases" aria-labelledby="releases">
           <thead>
             <tr>
-              <th>Version</th>
+              <th>Release</th>
               <th class="rare">Deployed</th>
-              <th class="rare">Commit and changes</th>
               <th class="rare">By</th>
               <th>Result</th>
               <th>
@@ -32,23 +31,16 @@ export function ReleaseTable({ name, project: { releases, role } }: { name: stri
               const { version, origin } = release
               return (
                 <tr key={version}>
-                  <td>
-                    <span class="mono nowrap">{version}</span>
+                  <td class="breaks">
+                    <ReleaseName release={release} />
+                    <Changes release={release} />
                     {origin && (
-                      <div class="narrow-only small breaks">
-                        {origin.commit && <Commit origin={origin} />}
-                        <Changes release={release} />
-                        <div class="soft">
-                          {time(origin.deployed_at)}, {origin.deployer}
-                        </div>
+                      <div class="narrow-only small soft">
+                        {time(origin.deployed_at)}, {origin.deployer}
                       </div>
                     )}
                   </td>
                   <td class="rare nowrap">{origin ? time(origin.deployed_at) : "–"}</td>
-                  <td class="rare breaks">
-                    {origin?.commit ? <Commit origin={origin} /> : !release.changes?.length && "–"}
-                    <Changes release={release} />
-                  </td>
                   <td class="rare">{origin?.deployer ?? "–"}</td>
                   <td>
                     <Result release={release} />

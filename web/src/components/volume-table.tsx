@@ -5,9 +5,10 @@ import * as api from "../api/verwalter.ts"
 import { bytes, listed, time } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 
+export const withoutProject = (text: string) => text.slice(text.indexOf("/") + 1)
+
 export function VolumeTable({ name, project: { volumes, role } }: { name: string; project: Project }) {
   if (volumes.length === 0) return null
-  const withoutProject = (text: string) => text.slice(text.indexOf("/") + 1)
   return (
     <section aria-labelledby="volumes">
       <h2 id="volumes">Volumes</h2>
@@ -62,7 +63,7 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
 }
 
 /** A leader with an older manor does not tell it. */
-function Protection({ volume }: { volume: VolumeInfo }) {
+export function Protection({ volume }: { volume: VolumeInfo }) {
   const level = volume.protection?.level
   if (!level) return <span class="soft">unknown</span>
   return <span class={level === "none" || level === "same disk" ? "warning" : undefined}>{level}</span>

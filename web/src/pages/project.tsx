@@ -11,6 +11,7 @@ import { Blocks } from "../components/instance-blocks.tsx"
 import { LogView } from "../components/log-view.tsx"
 import { Minute } from "../components/minute.tsx"
 import { ProjectGraphs } from "../components/performance.tsx"
+import { ProjectSummary } from "../components/project-summary.tsx"
 import { RoleProblems, RoleSwatch, useInstances } from "../components/problems.tsx"
 import { SiteLink, useProjects } from "../components/projects.tsx"
 import { ReleaseTable } from "../components/release-table.tsx"
@@ -101,6 +102,7 @@ function Deployed({ name, params }: PageProps & { name: string }) {
         {instances.length > 0 && <Blocks instances={instances} newer={role && newerVersion(role)} />}
         {project && <Endpoints endpoints={project.endpoints} />}
         {role && <RolloutProgress name={name} role={role} instances={instances} />}
+        {project && <ProjectSummary project={project} />}
       </header>
       {project && role && (
         <>
