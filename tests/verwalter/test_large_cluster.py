@@ -134,7 +134,7 @@ def test_followers_share_a_listing_of_releases_until_one_is_added(tmp_path, monk
         leader().node,
         None,
         SimpleNamespace(keys=None),
-        SimpleNamespace(releases=Releases(tmp_path), published=asyncio.Event()),
+        SimpleNamespace(releases=Releases(tmp_path), read_releases=lambda: asyncio.sleep(0)),
         None,
     )
     assert api._list_releases(request()).body is api._list_releases(request()).body

@@ -389,6 +389,7 @@ def save_by_command(command, file):
         remote=lambda _: SimpleNamespace(command=lambda _: command),
         watch=lambda *_: None,
         say=said.append,
+        warn=lambda message, _remedy: said.append(message),
         apply=actions.append,
     )
     Volumes(transfer).save(SimpleNamespace(name=KEY, last_backup=False, archive=False, file=file))
