@@ -2,8 +2,10 @@
 
 import json
 
+import msgspec
 import pytest
 
+from manor.cantal.agent_config import read_directory
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay
 from manor.findings import Finding, Severity, print_findings, report_findings, warn
@@ -61,3 +63,10 @@ def test_an_error_refuses_after_all_findings_are_printed_and_a_hazard_leaves_tha
     with pytest.raises(ManorError, match=r"^nothing was changed; switch b off$"):
         report_findings([hazard, error, Finding(Severity.NOTICE, "c is \x1b")], lines.append)
     assert lines == ["warning: a still runs", "warning: a still runs", "b has a copy", "c is \\x1b"]
+
+
+def test_the_warnings_of_cantals_config_can_be_sent_in_its_status(tmp_path):
+    (tmp_path / "rules").mkdir()
+    (tmp_path / "rules/site.txt").touch()
+    [warning] = json.loads(msgspec.json.encode(read_directory(tmp_path).warnings))
+    assert warning.startswith(f"{tmp_path}/rules/site.txt: warning: ignored; ")

@@ -62,6 +62,11 @@ def line_of(finding: Finding) -> str:
     return line
 
 
+def warning_text(message: str, remedy: str = "", *, at: object = None) -> str:
+    """Return a warning to keep or send. msgspec cannot encode the `FindingLine` of `warning_line`."""
+    return str(Finding(Severity.WARNING, message, at, remedy))
+
+
 def warning_line(message: str, remedy: str = "", *, at: object = None) -> str:
     return line_of(Finding(Severity.WARNING, message, at, remedy))
 

@@ -32,7 +32,7 @@ from manor.delivery.names import check_id, check_image_name, is_relative_path
 from manor.delivery.upload import object_opener
 from manor.deployment.assemble.build_context import IMAGE_FILES, describe_file
 from manor.deployment.assemble.image_files import read_image_files
-from manor.findings import warning_line
+from manor.findings import warning_text
 from manor.kernel.files import remove_tree
 from manor.kernel.holes import copy_content, write_range
 from manor.vagga.errors import label_options, notice, use_labels
@@ -210,7 +210,7 @@ class Worker:
             _empty_store()
             if not has_cache:
                 return Reply(error=f"the build failed, and {describe_limit(DISK)}")
-            self._output.put(notice(warning_line(f"{describe_limit(DISK)}; building again without the cache")))
+            self._output.put(notice(warning_text(f"{describe_limit(DISK)}; building again without the cache")))
             return self._run(start_vagga, has_cache=False)
         if _oom_kills() != earlier_kills:
             hint = f"a process was killed for lack of memory (add swap, or raise `memory-percent` in {protocol.CONFIG})"

@@ -22,7 +22,7 @@ from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL
 from manor.config.errors import ConfigError, visible
 from manor.config.units import Check, Duration, Length, Range
-from manor.findings import warning_line
+from manor.findings import warning_text
 
 log = logging.getLogger(__name__)
 
@@ -132,7 +132,7 @@ def read_directory(
     for file in _files(path / "rules") if os.path.isdir(path / "rules") else ():
         name = f"rules/{visible(file.name)}"
         if file.suffix not in RULE_SUFFIXES:
-            warnings.append(warning_line("ignored", f"rule files end in {', '.join(RULE_SUFFIXES)}", at=path / name))
+            warnings.append(warning_text("ignored", f"rule files end in {', '.join(RULE_SUFFIXES)}", at=path / name))
             continue
         try:
             rules[name], found = load_rules(file, keep_history_ms)

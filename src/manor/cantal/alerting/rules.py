@@ -13,7 +13,7 @@ import msgspec
 from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, Subquery, children, kind, parse
 from manor.config.dialect import CANTAL
 from manor.config.units import Check, Parse, Pattern, Range, format_duration
-from manor.findings import warning_line
+from manor.findings import warning_text
 
 DEFAULT_INTERVAL_S: Final = 15.0
 _UNITS: Final = {"y": 365 * 86_400, "w": 7 * 86_400, "d": 86_400, "h": 3600, "m": 60, "s": 1, "ms": 0.001}
@@ -121,7 +121,7 @@ def load_rules(path: Path, keep_history_ms: int) -> tuple[RuleFile, list[str]]:
                 needed, kept = format_duration(needed_s), format_duration(keep_history_ms / 1000)
                 text = f"`{rule.name}` needs {needed} of history, but {kept} is kept"
                 at = document.at("groups", group_index, "rules", index, "expr")
-                warnings.append(warning_line(text, "shorten its range or raise `--keep-history`", at=at))
+                warnings.append(warning_text(text, "shorten its range or raise `--keep-history`", at=at))
     return document.value, warnings
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
-from manor.findings import warning_line
+from manor.findings import warning_text
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import read_master_config, require_sandbox
@@ -69,7 +69,7 @@ def _check_containers(paths: Sequence[Path], *, verbose: bool) -> int:
 
 
 def _print_problems(errors: Sequence[str], warnings: Iterable[str]) -> int:
-    for line in (*map(warning_line, warnings), *errors):
+    for line in (*map(warning_text, warnings), *errors):
         print(line, file=sys.stderr)
     return 1 if errors else 0
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import read_bounded
-from manor.findings import warning_line
+from manor.findings import warning_text
 from manor.kernel.files import write_whole
 from manor.lithos.errors import LithosError
 from manor.lithos.formats.master_config import Places
@@ -27,7 +27,7 @@ def install_processes(
     report = check(places, Alternate(sandbox, request.file, text), say, keep_going=request.keep_going)
     others = (line for name, lines in report.sandboxes.items() if name != sandbox for line in lines)
     for line in (*report.warnings, *others):
-        complain(warning_line(line))
+        complain(warning_text(line))
     if refusals := [*report.errors, *report.sandboxes.get(sandbox, ())]:
         complain("\n".join(refusals))
         raise LithosError("refused, nothing was changed")
