@@ -13,6 +13,7 @@ import pytest
 
 from manor.backup import on_node, restore, stored, take
 from manor.backup.content_check import check_staged, require_used
+from manor.backup.databases import find_memory_server
 from manor.backup.dump_coverage import has_more_than_a_database, require_covered
 from manor.backup.model import BackupFailed
 from manor.backup.protocol import CheckUsed
@@ -315,3 +316,20 @@ def test_the_scratch_store_of_mongodb_is_no_second_server(tmp_path):
     for name in ("db/WiredTiger", "db/_tmp/spilldb/WiredTiger", "db/copy/WiredTiger"):
         create(tmp_path / name)
     assert sorted(find_servers(tmp_path)) == ["db", "db/copy"]
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_log_that_redis_will_not_read_after_its_restart_is_not_swapped_in(machine, node):  # noqa: F811
+    unpacked_packages()
+    with tempfile.TemporaryDirectory(dir=CACHE) as images:
+        is_logging = "redis-cli config set appendonly yes && redis-cli info | grep aof_current_size"
+        make_image(Path(images, "v1"), {"config/app.yaml": config("exec redis-server", is_logging)})
+        (machine.images / "shop").symlink_to(images)
+        start_service(machine)
+        target = node.target(KEY)
+        wait_until(lambda: find_memory_server(target).has_log)
+
+        assert upload(target, "dump.rdb") == ""
+        with pytest.raises(BackupFailed, match="deploy with `--appendonly yes`"):
+            upload(target, "appendonly.aof")

@@ -55,11 +55,12 @@ class VolumeServer(NamedTuple):
         memory = self.engine.memory
         if memory is None:
             return Source(self.engine.name, self.directory)
-        if self.has_log:
+        name = memory.snapshot_name(self.pid, partial(read_command, target, self.container))
+        # A log that was turned on while it ran is off again after a restart.
+        if self.has_log and isolated.configured_data_names(target) != {name}:
             log = memory.open_log(self.pid)
             # It adopts a log from before logs had a directory. Of staged content, only that directory is recorded.
             return Source(self.engine.name, self.directory, True, (log, *posixpath.split(log)) if log else None)
-        name = memory.snapshot_name(self.pid, partial(read_command, target, self.container))
         return Source(self.engine.name, self.directory, False, (name,) if name else None)
 
 

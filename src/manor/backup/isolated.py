@@ -34,7 +34,7 @@ from manor.lithos.events import RunProbe
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
 from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName
 from manor.lithos.formats.state import Record, RecordStore
-from manor.lithos.instance.database_claims import find_claims
+from manor.lithos.instance.database_claims import find_claims, find_data_paths
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host, prepare
 from manor.lithos.instance.start import Request, command_record, kill_leftovers, remove, start
@@ -88,11 +88,23 @@ def environment_of(target: Target, instance: Instance) -> dict[str, str]:
 
 def database_directories(target: Target, instance: Instance) -> set[Path]:
     """Return the directories of the volume, as real paths, on which a service's command starts a database server."""
-    config = instance.container
-    command = Command((config.executable, *instance.arguments), environment_of(target, instance), config.workdir)
-    claims = find_claims(instance, instance.image.resolve(), command)
+    claims = find_claims(instance, instance.image.resolve(), _command_of(target, instance))
     own = [claim for claim in claims if claim.is_certain and claim.volume == target.name]
     return {Path(os.path.realpath(claim.directory)) for claim in own}
+
+
+def configured_data_names(target: Target) -> set[str]:
+    """Return the names of the files or directories that the servers on the volume are deployed to load."""
+    return {
+        path.name
+        for instance in services_writing(target)
+        for path in find_data_paths(instance, instance.image.resolve(), _command_of(target, instance))
+    }
+
+
+def _command_of(target: Target, instance: Instance) -> Command:
+    config = instance.container
+    return Command((config.executable, *instance.arguments), environment_of(target, instance), config.workdir)
 
 
 def standalone_service(target: Target) -> Instance | None:

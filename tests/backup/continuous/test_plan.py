@@ -117,6 +117,13 @@ def test_only_a_time_or_a_loss_uses_the_continuous_backup():
         plan(facts([], {DATA: pin()}, continuous=listing))
 
 
+def test_a_deleted_volume_comes_back_whole_whether_or_not_the_project_was_deployed_again():
+    listing = streamed("s", 5, 20)
+    assert reached(facts([taken(8)], {}, continuous=listing))[:2] == (20, True)
+    created_again = {DATA: pin(hour=21, id="second")}
+    assert reached(facts([taken(8)], created_again, continuous=listing))[:2] == (20, True)
+
+
 def test_a_stream_is_cut_at_the_moment_although_its_clock_was_set_back_later():
     listing = streamed("s", 5, 20)
     listing.pieces[-1] = replace(listing.pieces[-1], until=6 * HOUR)

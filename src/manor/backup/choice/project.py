@@ -18,6 +18,7 @@ def with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Clu
     """Add the continuous backups that the request may use.
 
     Without a time, restoring a live volume undoes a mistake. Its continuous backup has that too, and so is left out.
+    That of a deleted volume is used, whether or not another has its name by now.
     """
     is_picked = request.at is not None or request.snapshot is not None
     is_copy = request.target_of(request.name) != request.name
@@ -27,7 +28,10 @@ def with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Clu
     def is_usable(snapshot: BackupSnapshot) -> bool:
         if is_picked or is_anything_lost or (is_copy and snapshot.volume not in backed_up):
             return True
-        return snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live"
+        if snapshot.cluster != facts.id or facts.condition(snapshot.volume) != "live":
+            return True
+        live_id = facts.pins[snapshot.volume].id
+        return bool(snapshot.volume_id) and live_id not in ("", snapshot.volume_id)
 
     usable = filter(is_usable, continuous_candidates(facts.continuous, request.at, facts.pins))
     return replace(facts, snapshots=[*facts.snapshots, *usable])

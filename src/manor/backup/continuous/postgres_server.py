@@ -55,7 +55,7 @@ def inspect(target: Target, server: PostgresServer) -> tuple[int, int]:
     if parts := find_outside_parts(target.path, servers_on(target.path, [server.container])):
         raise CannotStream(f"the database keeps {parts[0]} outside this volume; move it inside")
     if (other := dumps.file_beside(target.path, server.directory)) is not None:
-        remedy = "delete that if it is unused, or give the database a volume of its own"
+        remedy = "give the database a volume of its own, and use no tablespace"
         raise CannotStream(f"the volume also has {other!r}; {remedy}")
     if wal_files.written_timeline(target.path, server.directory) > server.control.timeline:
         raise CannotStream("PostgreSQL has had no checkpoint since its promotion; wait, or run `CHECKPOINT`")

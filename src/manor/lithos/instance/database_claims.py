@@ -22,7 +22,7 @@ from manor.delivery.layers import locate
 from manor.kernel.files import closing_fd
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command, ReadScript
-from manor.lithos.databases.servers import databases_started_by, is_shared_and_writable, path_in_image
+from manor.lithos.databases.servers import data_paths, databases_started_by, is_shared_and_writable, path_in_image
 from manor.lithos.databases.start_scripts import commands_in_scripts
 from manor.lithos.errors import StartRefused
 from manor.lithos.formats.container import DataVolume, Volume
@@ -86,6 +86,12 @@ def find_claims(
             for server, below, _ in survey(base, others, beneath=mounted, is_quick=True):
                 claims.append(_claim(server, planned, below, programs=_programs_in_image(server, image, command)))
     return list(dict.fromkeys(claims))
+
+
+def find_data_paths(instance: Instance, image: Path, command: Command) -> set[PurePosixPath]:
+    """Return the paths in a container from which the servers that it might start load their data."""
+    read = partial(_read_file, {planned.mount_point: planned.volume for planned in instance.volumes}, image)
+    return {path for inner in commands_in_scripts(command, read) for path in data_paths(inner, read)}
 
 
 def shared_mounts(claims: Collection[Claim]) -> dict[str, str]:
