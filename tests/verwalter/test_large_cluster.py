@@ -21,6 +21,7 @@ from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request
 from manor.model.limits import NODES_MAX
+from manor.model.reports import NodeReport
 from manor.model.schedule import decode
 from manor.trust.keys import generate_key
 from manor.trust.requests import sign_as_this_machine
@@ -140,6 +141,34 @@ def test_followers_share_a_listing_of_releases_until_one_is_added(tmp_path, monk
     assert api._list_releases(request()).body is api._list_releases(request()).body
     asyncio.run(api._put_release(replace(request(b"{}"), parameters={"role": "site", "version": "v1"})))
     assert json.loads(api._list_releases(request()).body) == {"site": ["v1"]}
+
+
+def test_an_image_that_arrives_while_the_others_are_listed_is_reported_without_a_pause(monkeypatch):
+    monkeypatch.setattr("manor.verwalter.render.node_report.LOOK_EVERY_S", 3600)
+    reporter = Reporter(None, None, None, None, image_id=None, incoming=None, wake_round=None)
+    reporter._deployer = SimpleNamespace(stop_removed_commands=lambda _: None)
+    reporter._reports = SimpleNamespace(put=lambda *_: False)
+    reporter._report = lambda: NodeReport(id="1", hostname="a", version="1", at=1)
+    reporter._check_master = lambda: None
+    reporter._tell_leader = lambda *_: asyncio.sleep(0, True)
+    monkeypatch.setattr(Reporter, "_between_s", 3600)
+
+    async def arrive_during_a_listing():
+        loop, listings = asyncio.get_running_loop(), asyncio.Queue()
+
+        def list_images():
+            loop.call_soon_threadsafe(reporter.look_at_images_soon)
+            loop.call_soon_threadsafe(listings.put_nowait, None)
+
+        reporter._look_at_images = list_images
+        reporter.look_at_images_soon()
+        reporting = asyncio.create_task(reporter._keep_reporting(None))
+        async with asyncio.timeout(30):
+            await listings.get()
+            await listings.get()
+        reporting.cancel()
+
+    asyncio.run(arrive_during_a_listing())
 
 
 def test_a_follower_waits_longer_for_the_leader_of_more_nodes_but_not_for_a_replaced_one(monkeypatch):

@@ -302,15 +302,15 @@ class Reporter:
         is_told = False
         while True:
             await wait_at_most(self.woken, look_every_s if is_told else min(look_every_s, self._between_s))
-            now, status = time.monotonic(), self._status_stamp
+            now, status, was_woken = time.monotonic(), self._status_stamp, self.woken.is_set()
+            self.woken.clear()  # first: an image may arrive while the others are listed
             if now - self._images_at >= IMAGES_EVERY_S:
                 self._images_at = now
                 await asyncio.to_thread(self._look_at_images)
                 self._check_master()
                 look_every_s = MAKE_EVERY_S if watches is not None and self._is_watched(watches) else LOOK_EVERY_S
             self._look_at_status()
-            if self.woken.is_set() or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
-                self.woken.clear()
+            if was_woken or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 made_at, report = now, self._report()
                 self._deployer.stop_removed_commands(report.commands or ())
                 essence = msgspec.json.encode(msgspec.structs.replace(report, at=0, schedule=None))
