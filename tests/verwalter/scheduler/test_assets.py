@@ -5,7 +5,8 @@ import copy
 import pytest
 
 from manor.model.ingress.assets import AssetSource, sources_digest
-from manor.model.ingress.routes import declared_routes
+from manor.model.ingress.routes import declared_routes, scheduled_routes
+from manor.model.ingress.status import options_digest, routes_digest
 from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
@@ -79,6 +80,30 @@ def deploy_routes(shop, version, *routes, **others):
     assert shop.run(120) == version
     protected = {one.address: (one.options.allow, one.options.basic_auth) for one in declared if one.is_protected}
     return len(during.get("web", ())), protected
+
+
+def test_no_new_instance_starts_before_every_ingress_asks_for_the_new_password(shop):
+    def applied():
+        routes = scheduled_routes(shop.play.schedule)
+        return {"routes": routes_digest(routes), "options": options_digest(routes)}
+
+    def deploy_route(version, route):
+        web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | route]}
+        daemons = FIRST["daemons"] | {"web": {"image": f"web.{version}"}}
+        shop.deploy(version, daemons=daemons, role={"daemons": FIRST["role"]["daemons"] | {"web": web}})
+
+    deploy_route("v2", {"basic-auth": OLD})
+    assert shop.run(120) == "v2"
+    before = applied()
+    report(shop, before, before, before)
+    deploy_route("v3", {"basic-auth": NEW})
+    report(shop, applied(), before, {})
+    shop.run(30)
+    late = list(shop.play.machines)[1]
+    waits_for = shop.play.schedule["roles"]["shop"]["update"]["waits_for"]
+    assert (waits_for, "web.v3" in images(shop)) == (f"the new passwords and allowed addresses on {late}", False)
+    report(shop, applied(), applied(), {})
+    assert shop.run(60) == "v3"
 
 
 def test_only_public_files_are_kept_during_an_update_that_changes_a_protection(shop):

@@ -14,9 +14,9 @@ import msgspec
 
 from manor.model.declaration import Daemon
 from manor.model.ingress.protection import protect_for_both
-from manor.model.ingress.route_options import DeclaredRoute
+from manor.model.ingress.route_options import DeclaredRoute, RouteOptions
 from manor.model.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
-from manor.model.ingress.status import routes_digest
+from manor.model.ingress.status import has_applied, routes_digest
 from manor.model.role_state import Slot
 from manor.model.rules.daemon_ports import routes_with_ports
 from manor.model.rules.nodes import Node
@@ -123,6 +123,29 @@ def routes_for_both(role: RoleRound, daemon: str) -> list[DeclaredRoute]:
     combined = [protect_for_both(route, earlier, later) for route in serving_first]
     first = {str(route): route for route in reversed(combined) if route.is_protected}
     return [_as_declared(route) for route in first.values()]
+
+
+def find_nodes_without_protection(role: RoleRound, *, is_announced: bool) -> set[str]:
+    """Return the nodes whose ingress could let a request reach the new release without that release's protection.
+
+    `is_announced`: the update has waited before, so the previous schedule has all of its routes that it will get.
+    """
+    wanted = [route for daemon in role.declaration.daemons for route in routes_for_both(role, daemon)]
+    if not wanted:
+        return set()
+    routes = scheduled_routes(role.previous_schedule)
+    scheduled = [_protection_of(route.domain, route.options) for route in routes if route.options]
+    is_scheduled = is_announced or all(_protection_of(route.domain, route) in scheduled for route in wanted)
+    return {
+        host
+        for host, node in role.nodes.items()
+        if node.state == "alive" and node.ingress.is_enabled and node.ingress.options is not None
+        if not (is_scheduled and has_applied(node.ingress, routes))
+    }
+
+
+def _protection_of(domain: str | None, options: RouteOptions) -> tuple[object, ...]:
+    return domain, options.shown_path, options.basic_auth, options.allow
 
 
 def _as_declared(route: Route) -> DeclaredRoute:

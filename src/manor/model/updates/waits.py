@@ -22,6 +22,7 @@ class WaitKind(Enum):
 
     IMAGE = "the image on {subject}"
     ASSETS = "the assets on {subject}"
+    PROTECTION = "the new passwords and allowed addresses on {subject}"
     PREPARATION = "{detail} to prepare the image of {subject}"
     UNMANAGED_NODE = "manor on {detail}, where {subject} runs; it does not respond"
     DRAINING = "the previous {subject} to finish its requests"

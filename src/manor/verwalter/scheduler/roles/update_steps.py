@@ -16,7 +16,7 @@ from manor.model.declaration import Step
 from manor.model.names import name_nodes
 from manor.model.responses import Phase
 from manor.model.role_state import Update
-from manor.model.rules.handover import awaits_ingress
+from manor.model.rules.handover import awaits_ingress, find_nodes_without_protection
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import pinned_hosts
@@ -244,7 +244,7 @@ def _daemon_reached(
 
 
 def _await_images(role: RoleRound, update: Update) -> Wait | None:
-    """Wait up to two minutes for eligible nodes that lack a new image, and for any that lack the assets."""
+    """Wait up to two minutes for eligible nodes that lack a new image, and for any without assets or protection."""
     slot = update.target
     lacking = set()
     for daemon in role.declaration.daemons.keys() & role.changed_daemons(slot):
@@ -254,8 +254,12 @@ def _await_images(role: RoleRound, update: Update) -> Wait | None:
             wanted={}, images={slot: setup.image}, needs={},
         )  # fmt: skip
         lacking |= {host for host, node in role.nodes.items() if exclusion(request, node, slot) == NO_IMAGE}
-    kind = WaitKind.IMAGE if lacking else WaitKind.ASSETS
-    lacking = lacking or find_nodes_without_assets(role)
+    kind = WaitKind.IMAGE
+    if not lacking:
+        kind, lacking = WaitKind.ASSETS, find_nodes_without_assets(role)
+    if not lacking:
+        kind = WaitKind.PROTECTION
+        lacking = find_nodes_without_protection(role, is_announced=update.image_ts not in (None, role.now))
     if not lacking:
         return None
     if update.image_ts is None:
