@@ -373,7 +373,13 @@ def test_the_lock_of_a_backup_that_has_given_way_is_removed(node, monkeypatch):
         assert restic.abandoned_notes() == []
     finally:
         job.cancel()
-    wait_until(lambda: not os.path.exists(f"/proc/{pid}"), "init to reap restic")
+
+    def is_reaped():
+        with contextlib.suppress(ChildProcessError):  # ours only if an earlier test has made this process a subreaper
+            os.waitpid(pid, os.WNOHANG)
+        return not os.path.exists(f"/proc/{pid}")
+
+    wait_until(is_reaped, "the end of restic")
     assert restic.locks() == {lock}
     task = daemon._AbandonedLocks()
     wait_until(lambda: task.remove(node) or not restic.abandoned_notes(), "the daemon")
