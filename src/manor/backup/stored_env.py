@@ -16,6 +16,7 @@ from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.node import Node
 from manor.backup.restic import Listed
 from manor.config.errors import ManorError
+from manor.kernel.files import write_all
 from manor.model.stored_env import EnvBackup, ProjectEnv
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.env_file import FILE_NAME, KEY_PURPOSE, open_env
@@ -79,6 +80,4 @@ def _env_file(node: Node) -> Path:
 
 
 def _write(content: bytes, sink: IO[bytes]) -> None:
-    rest = memoryview(content)
-    while rest:  # the pipe has no buffer, and may take a part
-        rest = rest[sink.write(rest) :]
+    write_all(sink.fileno(), content)  # the pipe has no buffer, and may take a part

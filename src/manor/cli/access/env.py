@@ -8,12 +8,12 @@ import os
 import re
 import sys
 from collections.abc import Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
+from manor.backup.history import format_time
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Command, Context, Parser
 from manor.compose.env_entries import ENV_KINDS, format_assignment, join_file, read_values
@@ -86,13 +86,13 @@ def _list(context: Context) -> None:
             change = last.get(entry.key)
             at, by = (change.at, change.by) if change else (None, None)
             document.append({"file": entry.file, "name": entry.name or None, "changed_at": at, "changed_by": by})
-            rows.append((visible(entry.file), entry.name or "-", _time(at) if at else "-", by or "-"))
+            rows.append((visible(entry.file), entry.name or "-", format_time(at) if at else "-", by or "-"))
     context.print_listing(document, ("FILE", "VARIABLE", "CHANGED", "BY"), rows)
 
 
 def _history(context: Context) -> None:
     history = _fetch(context).history
-    rows = [(_time(one.at), one.by, one.action, visible(one.file), one.name or "-") for one in history]
+    rows = [(format_time(one.at), one.by, one.action, visible(one.file), one.name or "-") for one in history]
     context.print_listing(msgspec.to_builtins(history), ("TIME", "BY", "CHANGE", "FILE", "VARIABLE"), rows)
 
 
@@ -196,7 +196,7 @@ def _pull(context: Context) -> None:
 
 def _backups(context: Context) -> None:
     backups = _list_backups(context)
-    rows = [(backup.id[:8], _time(backup.revision), backup.cluster) for backup in backups]
+    rows = [(backup.id[:8], format_time(backup.revision), backup.cluster) for backup in backups]
     context.print_listing(msgspec.to_builtins(backups), ("ID", "CHANGED", "CLUSTER"), rows)
 
 
@@ -212,7 +212,7 @@ def _restore(context: Context) -> None:
         raise NotFound(f"the variables of {context.project.name} have no {which}; see `manor env backups`")
     backup = backups[-1]
     saved = call(context.cluster.remote(_login(context)), ReadEnvBackup(backup.id)).env
-    context.note(f"backup {backup.id[:8]} has the variables as of {_time(backup.revision)}")
+    context.note(f"backup {backup.id[:8]} has the variables as of {format_time(backup.revision)}")
     _store(context, env, edit_towards(env, {name: [] for name in env.files} | saved.files), asks=True)
 
 
@@ -269,10 +269,6 @@ def _chosen(context: Context, known: list[str], introduction: str) -> list[str]:
     if unknown := [name for name in context.options.names if name not in known]:
         raise NotFound(visible(f"{unknown[0]} not found; {introduction} {', '.join(known) or 'none'}"))
     return context.options.names or known
-
-
-def _time(moment_ms: int) -> str:
-    return f"{datetime.fromtimestamp(moment_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 main = Command(

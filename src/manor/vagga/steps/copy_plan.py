@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.kernel import rooted_paths
+from manor.kernel.files import closing_fd
 from manor.vagga.inputs.file_digests import SelectedFile
 
 LAYER_ENTRIES_MIN: Final = 750  # on average; smaller layers of a tree would be merged again by `shared_layers.py`
@@ -90,7 +91,5 @@ class CopyPlan:
             fd = rooted_paths.open_inside(self._root, link, os.O_PATH | os.O_DIRECTORY)
         except OSError:
             raise NotPlannable from None
-        try:
+        with closing_fd(fd):
             return posixpath.join("/", os.readlink(f"/proc/self/fd/{fd}").removeprefix(str(self._root)))
-        finally:
-            os.close(fd)
