@@ -16,7 +16,7 @@ from typing import Any
 import pyrage
 import yaml
 
-from manor.kernel import cgroups, mounts
+from manor.kernel import cgroups, mounts, namespaces
 from manor.kernel.files import write_whole
 from manor.lithos.formats.output import output_files
 from manor.lithos.formats.sandbox import DEFAULT_SANDBOX_TEXT
@@ -40,6 +40,7 @@ class Machine:
         self.run_dir = root / "run"
         self.log_dir = root / "log"
         self.host_dir = root / "host"
+        self._cleanup = contextlib.ExitStack()
         for name in ("images", "sandboxes", "processes", "host", "log", "run"):
             (root / name).mkdir()
         mounts.mount("run", self.run_dir, "tmpfs", 0, "mode=0755")
@@ -75,6 +76,8 @@ class Machine:
 
     def default_sandbox(self, network: str = "host") -> str:
         """Replace the sandbox `shop` with the default sandbox. Returns the public key."""
+        if network == "bridged":
+            self._enter_own_network()
         key = pyrage.x25519.Identity.generate()
         write_whole(self.root / "default.key", f"{key}\n".encode(), mode=0o600)
         options = yaml.safe_load(DEFAULT_SANDBOX_TEXT) | {
@@ -87,6 +90,13 @@ class Machine:
         (self.root / "default-sandbox.yaml").write_text(json.dumps(options))
         (self.root / "sandboxes/shop.yaml").unlink()
         return str(key.to_public())
+
+    def _enter_own_network(self) -> None:
+        """Move this thread, and all that it starts, until `tear_down`. Parallel tests would share one bridge."""
+        former = self._cleanup.enter_context(open("/proc/thread-self/ns/net"))  # noqa: SIM115
+        namespaces.unshare(namespaces.NEWNET)
+        self._cleanup.callback(namespaces.enter, former.fileno())
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
     def image(self, name: str = "first", configs: Mapping[str, Mapping[str, Any] | str] = {}) -> Path:
         """A small image: busybox, the guest program, and container configs by name."""
@@ -239,6 +249,7 @@ class Machine:
         return found + [str(path) for path in self.run_dir.rglob("*")]
 
     def tear_down(self) -> None:
+        self._cleanup.close()
         if self.master is not None and self.master.poll() is None:
             self.kill()
         for record in RecordStore(self.run_dir / "containers").read_all()[0]:

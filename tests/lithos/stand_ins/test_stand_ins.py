@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.lithos.machine import BIN
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 
@@ -95,7 +94,7 @@ def test_start_restart_upgrade_and_stop_keep_the_data(machine, images, name):
         return wait_until(ready, machine.describe, 300)
 
     machine.processes({"app": {"image": "v1", "config": f"/config/{name}.yaml"}})
-    machine.start(program=["unshare", "--net", BIN / "lithos_tree"])
+    machine.start()
     pid = ready_after(None)
     assert os.stat(f"/proc/{pid}").st_uid > 65_535
     inside(service.write)
