@@ -1,11 +1,14 @@
 """The shared runner: project selection, subcommands, errors and exit statuses."""
 
+import json
+
 import pytest
 
 from manor import cli
 from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
 from manor.client import changes
+from manor.config.errors import ManorError
 from manor.http.client import NoConnection
 from manor.model.schedule_parts import Schedule
 
@@ -124,3 +127,15 @@ def test_an_optional_program_is_not_reported_as_missing(command, capsys):
     with pytest.raises(SystemExit):
         cli.main([command])
     assert capsys.readouterr().err.endswith("required: SERVICE\n")
+
+
+def test_progress_as_json_ends_with_the_error(capsys):
+    def run(context):
+        context.display.say("building")
+        raise ManorError("the build has failed")
+
+    assert Command("make", "", run, json="progress")(["--json"]) == 1
+    output = capsys.readouterr()
+    last = json.loads(output.out.splitlines()[-1])
+    assert (last["event"], last["severity"], last["text"]) == ("message", "error", "the build has failed")
+    assert output.err == "manor make: the build has failed\n"

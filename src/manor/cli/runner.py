@@ -20,7 +20,7 @@ from msgspec import Struct
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
-from manor.findings import warn
+from manor.findings import Finding, Severity, line_of, warn
 from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
@@ -146,18 +146,20 @@ class Command(Struct, frozen=True):
             parser.error(f"expected one of: {', '.join(command.name for command in self.subcommands)}")
         changes.clear()
         agent_clock.forget()
+        cleanup = contextlib.ExitStack()
+        context = Context(chosen_parser, options, cleanup)
         try:
-            with contextlib.ExitStack() as cleanup:
-                status: int = _run(chosen.run, Context(chosen_parser, options, cleanup))
+            with cleanup:
+                status: int = _run(chosen.run, context)
             sys.stdout.flush()
         except ManorError as error:
-            _report_failure(parser, str(error))
+            _report_failure(parser, context, str(error))
             return _exit_status(error)
         except OSError as error:
             if isinstance(error, BrokenPipeError) and discard_closed_stdout():
                 return BROKEN_PIPE
             path = f"{error.filename}: " if error.filename else ""
-            _report_failure(parser, f"{path}{error.strerror or error}")
+            _report_failure(parser, context, f"{path}{error.strerror or error}")
             return FAILED
         except (KeyboardInterrupt, EOFError):
             advice = "; ".join(changes.describe()) or chosen.interrupted or self.interrupted
@@ -230,10 +232,12 @@ def _exit_status(error: ManorError) -> int:
     return error.exit_status
 
 
-def _report_failure(parser: Parser, error: str) -> None:
+def _report_failure(parser: Parser, context: Context, error: str) -> None:
     """Print what has changed and what has not, if anything has, and then the cause."""
     for line in [*(changes.describe() if changes.any_made() else ()), error]:
         print(f"{parser.prog}: {line}", file=sys.stderr)
+    if context.options.json and "display" in vars(context):
+        context.display.say(line_of(Finding(Severity.ERROR, error)))
 
 
 def _add_habits(parser: Parser, command: str) -> None:
