@@ -14,7 +14,7 @@ from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Target
 from manor.delivery.origin import origin_of
-from manor.deployment.assemble.checkout import read_origin, without_credentials
+from manor.deployment.assemble.checkout import read_checkout, without_credentials
 from manor.deployment.assemble.compilation import (
     Compilation,
 )
@@ -58,7 +58,7 @@ class Cluster:
         self.responses = {
             "/v1/status": Status(),
             "/v1/roles": {"shop": self.role},
-            "/v1/releases/shop": {"v1": read_origin(deployed_from)},
+            "/v1/releases/shop": {"v1": read_checkout(deployed_from).origin},
             "/v1/nodes": {"node1": {"report": {"sandboxes": {"shop": {"volumes": [*volumes, *on_disk]}}}}},
         }
         self.said = []
@@ -121,9 +121,9 @@ def test_a_release_records_its_origin(acme):
     assert (origin.deployer, origin.subject, origin.dirty) == ("ann@example.com", "fix the cart", True)
     assert origin.commit == (acme / ".git/refs/heads" / origin.branch).read_text().strip()
     git(acme, "add", "compose.yaml")
-    assert read_origin(acme).dirty
+    assert read_checkout(acme).origin.dirty
     commit(acme, "add the Compose file", 6)
-    assert not read_origin(acme).dirty
+    assert not read_checkout(acme).origin.dirty
 
 
 def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acme):
@@ -230,7 +230,7 @@ def test_a_project_that_is_renamed_while_it_is_down(acme):
     assert "last ran as `shop`, which has its current data in the volume `data`" in cluster.check(acme, name="store")
 
     cluster.responses["/v1/roles"]["store"] = {"version": None, "versions": ["v2"]}
-    cluster.responses["/v1/releases/store"] = {"v2": read_origin(acme)}
+    cluster.responses["/v1/releases/store"] = {"v2": read_checkout(acme).origin}
     assert cluster.check(acme, name="store") == ""
     assert "last ran as `store`" in cluster.check(acme, name="shop")
 

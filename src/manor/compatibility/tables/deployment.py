@@ -102,6 +102,8 @@ CHANGES = Changes(
         "deployment.assemble.overlap_room:stop_first_without_room": "compatibility.retired.deployment.assembly:stop_first_without_room",
         "deployment.assemble.preflight:check_native_roles": "compatibility.retired.deployment.checks:check_native_roles",
         "deployment.assemble.preflight:check_project": "compatibility.retired.deployment.checks:check_project",
+        "deployment.assemble.checkout:read_origin": "compatibility.retired.deployment.checks:read_origin",
+        "deployment.assemble.checkout:uncommitted_files": "compatibility.retired.deployment.checks:uncommitted_files",
         "deployment.assemble.provenance:OnHazard": "compatibility.retired.deployment.callbacks:OnHazard",
         "deployment.assemble.provenance:Safeguard": "compatibility.retired.deployment.compose_deployment:Safeguard",
         "deployment.assemble.provenance:choose_reaction": "compatibility.retired.deployment.callbacks:choose_reaction",

@@ -11,8 +11,9 @@ import pwd
 import re
 import socket
 import subprocess
-from pathlib import Path
-from typing import Final
+from collections.abc import Iterable, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Final, NamedTuple
 
 from manor.compose.desktop_files import without_desktop_files
 from manor.delivery.origin import Origin
@@ -27,19 +28,25 @@ _LOCAL_FILE: Final = re.compile(r"(^|/)(\.vagga/|\.env[^/]*$)|\.env$")
 _SCP_STYLE: Final = re.compile(r"(?:[^/]*@)?([^/:]+:.*)", re.DOTALL)
 
 
-def read_origin(directory: Path) -> Origin:
+class Checkout(NamedTuple):
+    origin: Origin
+    changes: Sequence[str] = ()  # the changed and then the new files, relative to the repository
+
+
+def read_checkout(directory: Path) -> Checkout:
     """Describe a deployment of the project in `directory`, by this user, now."""
     now = int(1000 * cluster_time())
     deployer = _git(directory, "config", "user.email") or _login()
     head = _git(directory, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
     if not head:
-        return Origin(deployer=_plain(deployer), deployed_at=now)
+        return Checkout(Origin(deployer=_plain(deployer), deployed_at=now))
     commit, committed_at, subject = f"{head} ".split(" ", 2)
     remotes = _git(directory, "remote").splitlines()
     remote = "origin" if "origin" in remotes else next(iter(remotes), None)
     url = remote and _git(directory, "config", f"remote.{remote}.url")
     is_shallow = _git(directory, "rev-parse", "--is-shallow-repository") == "true"
-    return Origin(
+    changes = _read_changes(directory)
+    origin = Origin(
         deployer=_plain(deployer),
         deployed_at=now,
         repository=_plain(without_credentials(url)) if url else None,
@@ -48,19 +55,21 @@ def read_origin(directory: Path) -> Origin:
         commit=commit,
         subject=_plain(subject.strip()),
         committed_at=int(committed_at) * 1000,
-        dirty=bool(_differences(directory, ":/")),
+        dirty=bool(changes),
         root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", "HEAD"),
     )
+    return Checkout(origin, changes)
 
 
-def uncommitted_files(directory: Path) -> list[str]:
-    """Return the changed and then the new files below a directory, relative to the repository."""
-    return _differences(directory, ".")
+def changes_below(directory: str, changes: Iterable[str]) -> list[str]:
+    """Return the changes in a directory of the repository. That may itself be in a new one."""
+    top = PurePosixPath(directory)
+    return [path for path in changes if PurePosixPath(path).is_relative_to(top) or top.is_relative_to(path)]
 
 
-def _differences(directory: Path, pathspec: str) -> list[str]:
+def _read_changes(directory: Path) -> list[str]:
     """Nobody commits an env file, `.vagga` or a file manager's own files, so those never count as new."""
-    status = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=normal", "--", pathspec)
+    status = _git(directory, "status", "--porcelain", "-z", "--no-renames", "--untracked-files=normal")
     entries = [entry.split(maxsplit=1) for entry in status.split("\0") if entry]
     changed = [entry[-1] for entry in entries if entry[0] != "??"]
     new = without_desktop_files(entry[-1] for entry in entries if entry[0] == "??")

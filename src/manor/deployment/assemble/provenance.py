@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
@@ -14,7 +14,7 @@ from manor.client.options import read_token, token_variable
 from manor.client.snapshot import fetch_schedule
 from manor.delivery.origin import ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
-from manor.deployment.assemble.checkout import commits_apart, read_origin, uncommitted_files
+from manor.deployment.assemble.checkout import changes_below, commits_apart, read_checkout
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
@@ -34,18 +34,21 @@ class Provenance(Struct, frozen=True, kw_only=True):
     is_named: bool = False
     # The directory that also holds the build contexts, if they may be outside of `directory`.
     root: Path | None = None
+    # The uncommitted files, relative to the repository.
+    changes: Sequence[str] = ()
 
 
 def fetch_provenance(
     connection: Connection, directory: Path, roles: Iterable[str], env_files: Iterable[Path] = ()
 ) -> Provenance:
     files = [os.path.relpath(file, directory) for file in env_files]
-    origin = replace(read_origin(directory), env_files=[] if files == [".env"] else files, holds_connections=True)
+    origin, changes = read_checkout(directory)
+    origin = replace(origin, env_files=[] if files == [".env"] else files, holds_connections=True)
     # In a CI job, the git user and the host name say nothing.
     if token_variable() and (token := connection.agent.token) and token == read_token(None):
         origin = replace(origin, deployer=token.partition(".")[0])
     deployed = {name: fetch_origins(connection, name) for name in roles}
-    return Provenance(directory=directory, origin=origin, deployed=deployed)
+    return Provenance(directory=directory, origin=origin, deployed=deployed, changes=changes)
 
 
 def record_origin(release: BuiltRelease, provenance: Provenance) -> BuiltRelease:
@@ -65,8 +68,8 @@ def check_provenance(connection: Connection, provenance: Provenance, *, strict: 
 
 def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
     """Yield a notice if the project has uncommitted changes. Those elsewhere in its repository do not count."""
-    files = uncommitted_files(provenance.root or provenance.directory) if provenance.origin.dirty else []
-    if files:
+    to_root = os.path.relpath(provenance.root or provenance.directory, provenance.directory)
+    if files := changes_below(os.path.normpath(os.path.join(provenance.origin.directory, to_root)), provenance.changes):
         others = f" and {len(files) - 1} more" if len(files) > 1 else ""
         yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
 

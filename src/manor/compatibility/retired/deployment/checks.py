@@ -11,8 +11,10 @@ from manor.client.connection import Connection
 from manor.compatibility.retired.deployment.forms import explain_of
 from manor.compose.compiler import CompiledProject
 from manor.compose.parser.model import Project
+from manor.delivery.origin import Origin
 from manor.delivery.progress import Display
 from manor.deployment.assemble.built_secrets import check_secret_files
+from manor.deployment.assemble.checkout import changes_below, read_checkout
 from manor.deployment.assemble.compose_checks import check_cluster, describe_unplaceable
 from manor.deployment.assemble.databases import check_dumps
 from manor.deployment.assemble.executables import check_executables
@@ -151,3 +153,12 @@ def fit_updates(reads: Connection, release: BuiltRelease, role: RoleInfo, warn: 
         release = release.with_spec(release.spec.with_update_order(service, "stop-first"))
         warn(str(warning))
     return release
+
+
+def read_origin(directory: Path) -> Origin:
+    return read_checkout(directory).origin
+
+
+def uncommitted_files(directory: Path) -> list[str]:
+    origin, changes = read_checkout(directory)
+    return changes_below(origin.directory, changes)
