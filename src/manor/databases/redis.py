@@ -213,6 +213,8 @@ def _save(pid: int, read_command: ReadCommand, only_changes: bool) -> None:
     """Have the server write its snapshot, which it replaces atomically. Raises ManorError."""
     deadline = time.monotonic() + SAVE_WITHIN_S
     try:
+        while open_log(pid) is None and time.monotonic() < deadline:  # until then it has no port, or refuses commands
+            time.sleep(0.1)
         with _logged_in(pid, read_command) as server:
             _wait_for_save(server, deadline)  # one that is running lacks the latest writes
             if only_changes and "rdb_changes_since_last_save:0\r" in _call(server, "INFO", "persistence"):
