@@ -295,8 +295,10 @@ def test_a_database_on_two_volumes_gets_no_paused_copy(machine, node, request, s
     with pytest.raises(BackupFailed, match=r"outside this volume|TABLESPACE"):
         restore.stage(node, snapshot, KEY, "transfer")
     assert "can only be loaded by hand" in on_node.perform(node, BackUp(volume=KEY)).doubt
+    assert node.status(KEY).unloadable
     machine.stop()
     assert take.back_up(node, KEY).method == "live"
+    assert not node.status(KEY).unloadable
 
 
 @pytest.mark.system

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
+from manor.backup.continuous import maintenance
 from manor.cli.data import volumes
 from manor.cli.nodes import status
 from manor.model.backup_status import (
@@ -21,12 +22,15 @@ from manor.model.backup_status import (
 )
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.model.views.protection import describe_disk_loss
+from manor.model.views.protection import describe_disk_loss, protection_of
 from manor.model.views.volumes import take_inventory
+from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health import backup_ages as metric
 from manor.verwalter.health.backup_ages import backup_ages
 from manor.verwalter.health.backup_errors import describe_backup_errors
 from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, StoredBackup, VolumePin
+from tests.backup.places import node_at
+from tests.backup.test_node import configure
 from tests.model.test_problems import World
 
 KEY = "shop/data"
@@ -57,6 +61,26 @@ def test_the_report_changes_only_when_the_backup_falls_behind():
     behind = report_of(STREAM, NOW + 4 * MINUTE)
     assert behind.continuous[KEY].spans == (replace(GROWING, until=NOW),)
     assert behind == report_of(STREAM, NOW + 400 * MINUTE)
+
+
+def test_a_dump_that_must_be_loaded_by_hand_protects_but_cannot_be_restored():
+    backups = backups_with(None, last_good=NOW, unloadable="the database keeps /fast outside this volume")
+    pin = pin_with(None, off_site=report_backups(backups, [KEY], NOW).newest[KEY])
+    protection = protection_of(pin, {"a"})
+    assert (protection.level, protection.can_restore) == ("off-site", False)
+
+
+@pytest.mark.parametrize(("is_disabled", "level"), [(True, "off-site"), (False, "none")])
+def test_spans_outlast_disabled_backups_but_not_a_window_that_is_turned_off(tmp_path, is_disabled, level):
+    node = node_at(tmp_path)
+    if not is_disabled:
+        configure(node, "cluster")
+    node.update_status(KEY, continuity=STREAM)
+    maintenance.remove_leftovers(node)
+    node.publish_due_times({})
+    report = report_backups(read_backup_status(node.status_file), [KEY], NOW)
+    pin = VolumePin(host="a", ts=1, exists=True, continuous=report.continuous.get(KEY))
+    assert protection_of(pin, {"a"}).level == level
 
 
 def test_the_spans_are_listed_without_their_node():

@@ -70,11 +70,12 @@ def check_staged(target: Target) -> str:
             _MemoryFile(os.fsencode(path), bool(one.log), os.fsencode(one.entry)) for path, one in stored if one.file
         ],
     )
-    doubt = _compare_layouts(target, staged, facts, stored)
+    server = find_memory_server(target)
+    doubt = _compare_layouts(target, staged, facts, stored, server)
     if not os.listdir(staged):  # there is nothing that could go unused
         return doubt
     try:
-        _require_found(target, staged, stored)
+        _require_found(target, staged, stored, server)
     except BackupFailed:
         (_staging(target) / "complete").unlink(missing_ok=True)
         remove_tree(staged)
@@ -88,10 +89,10 @@ def check_staged(target: Target) -> str:
 def require_found(target: Target, content: Path) -> None:
     """Raise BackupFailed if the volume's services certainly would not find the data of this content."""
     if os.listdir(content):
-        _require_found(target, content, _find_stored(content))
+        _require_found(target, content, _find_stored(content), find_memory_server(target))
 
 
-def _require_found(target: Target, content: Path, stored: _Stored) -> None:
+def _require_found(target: Target, content: Path, stored: _Stored, server: VolumeServer | None) -> None:
     services = services_writing(target)
     sources = _running_sources(target) or _configured_sources(target, services)
     misses = [miss for source in sources if (miss := find_miss(source, stored)) is not None]
@@ -101,7 +102,7 @@ def _require_found(target: Target, content: Path, stored: _Stored) -> None:
         remedy = "use a copy with that layout, or first deploy the data directory that this one needs"
         raise BackupFailed("method", f"{cause}{'' if found else f' of {sources[0].engine}'}; {remedy}")
     _require_mounted_part(target, services, content)
-    if (server := find_memory_server(target)) is not None:
+    if server is not None:
         _require_read(target, server, stored)
 
 
@@ -122,7 +123,7 @@ def _require_mounted_part(target: Target, services: Collection[Instance], staged
         raise BackupFailed("method", f"{cause}; use a copy with that layout, or first deploy without that `subpath`")
 
 
-def _compare_layouts(target: Target, staged: Path, facts: _Staged, stored: _Stored) -> str:
+def _compare_layouts(target: Target, staged: Path, facts: _Staged, stored: _Stored, server: VolumeServer | None) -> str:
     """Return how the staged content is laid out differently from the present one, or nothing.
 
     That is no proof of a mistake, because the present content may be the one that is wrong.
@@ -131,7 +132,7 @@ def _compare_layouts(target: Target, staged: Path, facts: _Staged, stored: _Stor
         return ""
     if facts.replaced and set(facts.replaced).isdisjoint(facts.databases):
         return _describe_mismatch(_decoded(facts.replaced), _decoded(facts.databases))
-    if find_memory_server(target) is not None:
+    if server is not None:
         return "" if facts.memory_files else "Redis runs on the volume, but the new content has none of its files"
     files = [(path, one) for path, one in _find_stored(target.path) if one.file] if facts.memory_files else []
     for path, used in [(path, one) for path, one in files if one.log] or files:

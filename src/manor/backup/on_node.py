@@ -9,7 +9,7 @@ from typing import Final, assert_never
 
 import msgspec
 
-from manor.backup import content_check, drill, dumps, logins, methods, protocol, restore, stored, take
+from manor.backup import content_check, drill, logins, methods, protocol, restore, stored, take
 from manor.backup.config import Repository
 from manor.backup.continuous import maintenance
 from manor.backup.continuous.jobs import Outcome, call_within
@@ -87,9 +87,7 @@ def perform(node: Node, request: BackupRequest) -> Response:
 def _back_up(node: Node, key: str, set_id: str) -> Response:
     snapshot = take.back_up(node, key, set_id)
     maintenance.request_base(node, key)
-    doubt = dumps.describe_unloadable(node.target(key)) if snapshot.is_dump else ""
-    if snapshot.method == UNSAFE:
-        doubt = methods.describe_unsafe(node.target(key))
+    doubt = methods.describe_unsafe(node.target(key)) if snapshot.method == UNSAFE else node.status(key).unloadable
     return Response(snapshots=[snapshot], doubt=doubt)
 
 

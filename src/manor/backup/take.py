@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from manor.backup import damage, history, logins, methods, paused_copy
+from manor.backup import damage, dumps, history, logins, methods, paused_copy
 from manor.backup.drill_lock import end_drills
 from manor.backup.dump_coverage import has_tables
 from manor.backup.model import BackupFailed, BackupSnapshot, Capture, Target, failure_of
@@ -52,6 +52,7 @@ def back_up(node: Node, key: str, set_id: str = "") -> BackupSnapshot:
             last_good=snapshot.time,
             snapshot=snapshot.id,
             method=snapshot.method,
+            unloadable=dumps.describe_unloadable(node.target(key)) if snapshot.is_dump else "",
             generation=snapshot.generation,
             set_id=set_id,
         )

@@ -13,7 +13,6 @@ from manor.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, R
 LATE_AFTER_MS: Final = 6 * 3_600_000
 _MISSED_TURNS: Final = 3
 _SHORTEST_INTERVAL_S: Final = 300
-INCREMENT_OVERDUE_MS: Final = _MISSED_TURNS * 1000 * _SHORTEST_INTERVAL_S
 UNSAFE: Final = "unsafe"  # the method of a backup that has read the files of a database while they could change
 
 FailureCause = Literal[
@@ -85,6 +84,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_good: int | None = None
     snapshot: str | None = None
     method: str | None = None
+    unloadable: str = ""  # why a restore would refuse that dump, with the remedy
     verified: str | None = None  # a snapshot that is known to restore; retention keeps it
     drill: Drill | None = None  # the last one
     drilled: str | None = None  # the snapshot that it used
@@ -97,6 +97,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     set_id: str = ""
     followed: list[int] = []  # the times of the databases' backups that had ended before the last scheduled attempt
     continuity: Continuity | None = None
+    final_spans: tuple[RestorableSpan, ...] = ()  # what `backup disable` has left of that in the repository
     awaited_since: int | None = None  # since when its continuous backup has had something to store, and stored nothing
 
     @property
@@ -143,6 +144,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
             generation=status.generation,
             set_id=status.set_id,
             has_database=status.has_database,
+            is_manual=bool(status.unloadable),
             drill_passed=None if status.drill is None else not status.drill.failed,
         )
         for key, status in backups.volumes.items()
@@ -153,6 +155,11 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
         for key, status in sorted(backups.volumes.items())
         if status.continuity is not None and key in volumes
     }
+    ended = {
+        key: ContinuousBackup(spans=status.final_spans)
+        for key, status in sorted(backups.volumes.items())
+        if status.final_spans and key in volumes and not backups.is_enabled
+    }
     repository = backups.repository or RepositoryInUse(location="")
     return BackupReport(
         expected_since=backups.expected_since,
@@ -160,7 +167,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
         repository_since=repository.since,
         due=backups.due,
         is_enabled=backups.is_enabled,
-        continuous={key: _summarise(continuity, now) for key, continuity in continuities.items()},
+        continuous=ended | {key: _summarise(continuity, now) for key, continuity in continuities.items()},
         obstructed=[key for key, continuity in continuities.items() if continuity.obstacle and key in backups.due],
         is_repository_local=repository.is_local,
         is_window_unset=repository.is_window_unset and bool(backups.due),  # the status outlives `backup disable`

@@ -46,9 +46,10 @@ class OffSiteBackup(_Record, frozen=True, kw_only=True):
     ts: int
     volume_id: str = ""
     drill_passed: bool | None = None  # the volume's last drill, which may have used an earlier backup
-    generation: int = 0  # older releases have none of these three
+    generation: int = 0  # older releases have none of these four
     set_id: str = ""
     has_database: bool = False
+    is_manual: bool = False  # it is a dump that `manor backup restore` would refuse, so it must be loaded by hand
 
 
 class RestorableSpan(_Record, frozen=True, kw_only=True):

@@ -245,12 +245,8 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     assert "except: some files may be as old as 1970-01-01T06:00:00Z (those that were deleted, or changed" in uploads
 
     [warning] = plan(cluster, at=15 * HOUR).warnings
-    assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, and the database reaches")
-    assert "--at" not in warning, "it would give up two hours of rows"
-    [warning] = plan(cluster, at=13 * HOUR + 300_000).warnings
-    assert "`--at 1970-01-01T13:00:00Z`" in warning and plan(cluster, at=13 * HOUR).warnings == []
-    [warning] = plan(cluster, at=13 * HOUR + 999).warnings
-    assert "--at" not in warning, "it would advise the same moment"
+    assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, but shop/data reaches")
+    assert plan(cluster, at=13 * HOUR).warnings == []
     assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
 
 
@@ -516,9 +512,3 @@ def test_the_moments_that_are_refused_are_a_gap_which_thinning_does_not_widen(ev
     new = begin_generation(old, event, "b", 10 * HOUR)
     listing = Listing(increments=[increment(6, old), increment(8, old), increment(13, new), increment(14, new)])
     assert [(span.since // HOUR, span.until // HOUR) for span in moments.spans(remaining(listing, 100, 168))] == hours
-
-
-def test_a_warning_advises_no_moment_that_the_database_lacks():
-    database = replace(taken(13, is_continuous=True), id="rows", time=13 * HOUR + 5000)
-    [warning] = plan(facts([], {}, continuous=Listing(increments=[increment(13), database]))).warnings
-    assert "rows name missing files" in warning and "--at" not in warning

@@ -133,6 +133,8 @@ def remove_leftovers(node: Node) -> None:
     """Delete what continuous backups have left on this node, now that they are off."""
     for path in (*node.directory.glob(f"volumes/*/*/{SPOOLS}"), *node.wal_copies.glob("*")):
         remove_tree(path)
+    is_disabled = not node.config_file.exists()  # so nothing expires
     for key, status in node.statuses().items():
-        if status.continuity is not None or status.awaited_since is not None:
-            node.update_status(key, continuity=None, awaited_since=None)
+        if status.continuity is not None or status.awaited_since is not None or status.final_spans:
+            spans = status.continuity.closed_spans() if status.continuity and is_disabled else ()
+            node.update_status(key, continuity=None, awaited_since=None, final_spans=spans)

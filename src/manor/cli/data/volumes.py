@@ -216,7 +216,7 @@ def _last_backups(volume: VolumeInfo) -> str:
         texts.append(f"continuous until {ago(max(span.until or 0 for span in volume.spans))} ago, {place}")
     if volume.off_site is not None:
         drill = {None: "", True: ", drill passed", False: ", drill failed"}[volume.off_site.drill_passed]
-        texts.append(f"{ago(volume.off_site.ts)}, {place}{drill}")
+        texts.append(f"{ago(volume.off_site.ts)}, {place}{drill}{', to load by hand' * volume.off_site.is_manual}")
     if volume.saved is not None:
         texts.append(f"{ago(volume.saved.ts)}, saved to {volume.saved.place}")
     return "; ".join(texts) or "never"

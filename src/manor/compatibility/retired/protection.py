@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from manor.model.views.protection import ProtectionLevel, describe_disk_loss, protection_of
 from manor.volumes.pin import ContinuousBackup, VolumePin
+
+INCREMENT_OVERDUE_MS: Final = 900_000
 
 
 def describe_loss(pins: Mapping[str, VolumePin | None]) -> str:

@@ -12,6 +12,7 @@ CHANGES = Changes(
     names={
         "model.allowed_domains:ALLOW_DOMAIN": "compatibility.retired.action_writers:ALLOW_DOMAIN",
         "model.allowed_domains:read_allowed_domains": "compatibility.retired.schedule_readers:read_allowed_domains",
+        "model.backup_status:INCREMENT_OVERDUE_MS": "compatibility.retired.protection:INCREMENT_OVERDUE_MS",
         "model.backup_status:STATUS_FILE": "verwalter.backup_files:STATUS_FILE",
         "model.backup_status:read_backup_status": "verwalter.backup_files:read_backup_status",
         "model.health.snapshot:Snapshot": "HealthSnapshot",

@@ -15,7 +15,7 @@ from manor.model.role_errors import RoleError
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
-from manor.model.views.protection import protection_of
+from manor.model.views.protection import find_live_nodes, protection_of
 from manor.model.volume_wait import VolumeCause, VolumeWait
 from manor.volumes.pin import VolumePin
 
@@ -248,7 +248,7 @@ def _volume_remedy(snapshot: HealthSnapshot, waits: Sequence[VolumeWait]) -> tup
         sentences.append(f"If it has booted but stays cut off, use `manor node start-services {first.node}`.")
     if first.cause in ("node_dead", "gone"):
         lost = _lost_volumes(snapshot, first)
-        live = {host for host, node in snapshot.nodes.items() if node.state != "dead"}
+        live = find_live_nodes(snapshot.nodes)
         unprotected = {volume: pin for volume, pin in lost.items() if not protection_of(pin, live).can_restore}
         if len(unprotected) < len(lost):
             sentences.append("If the data is gone for good, restore a backup.")

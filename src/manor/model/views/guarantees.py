@@ -29,7 +29,7 @@ from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_g
 from manor.model.updates.data import find_data_sign
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
 from manor.model.updates.settings import describe_veto, find_setting, watch_settings
-from manor.model.views.protection import describe_disk_loss
+from manor.model.views.protection import describe_disk_loss, find_live_nodes
 from manor.volumes.mounts import ServiceMounts
 from manor.volumes.pin import VolumePin
 
@@ -119,7 +119,7 @@ def find_guarantees(release: ReleaseSpec, facts: ClusterFacts) -> list[Guarantee
         Topic.BAD_RELEASE: project.on_bad_release,
         Topic.NODE_FAILURE: project.on_node_failure,
     }
-    live = {host for host, node in facts.nodes.items() if node.state != "dead"}
+    live = find_live_nodes(facts.nodes)
     guarantees = []
     for topic, rule in rules.items():
         services_of = defaultdict[_Outcome, list[str]](list)

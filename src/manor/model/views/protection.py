@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from manor.model.responses import NodeInfo
 from manor.volumes.pin import VolumePin
 
 
@@ -39,6 +40,11 @@ class Protection(Struct, frozen=True, kw_only=True):
     full_backup_ts: int | None = None
 
 
+def find_live_nodes(nodes: Mapping[str, NodeInfo]) -> set[str]:
+    """Return the nodes whose copies count: also those that have only been silent for a moment."""
+    return {host for host, node in nodes.items() if node.state != "dead"}
+
+
 def protection_of(pin: VolumePin, live_nodes: Container[str], *, is_lost: bool = False) -> Protection:
     """Return what protects a volume now. `is_lost`: it is known to be gone, even if its node is alive."""
     spans = pin.continuous.spans if pin.continuous else ()
@@ -47,6 +53,7 @@ def protection_of(pin: VolumePin, live_nodes: Container[str], *, is_lost: bool =
     is_in_repository = pin.off_site is not None or bool(ends)
     is_off_site = is_in_repository and not pin.is_repository_local
     is_repository_up = pin.host in live_nodes or not pin.is_repository_local
+    is_restorable = bool(ends) or (pin.off_site is not None and not pin.off_site.is_manual)
     stored = [(host, backup.ts) for backup in pin.backups for host in backup.hosts if host in live_nodes]
     reached = {
         ProtectionLevel.CONTINUOUS: is_off_site and None in ends and pin.host in live_nodes and not is_lost,
@@ -62,7 +69,7 @@ def protection_of(pin: VolumePin, live_nodes: Container[str], *, is_lost: bool =
         full_backups.append(pin.saved.ts)
     return Protection(
         level=next((level for level in reached if reached[level]), ProtectionLevel.NONE),
-        can_restore=bool(stored) or (is_in_repository and is_repository_up),
+        can_restore=bool(stored) or (is_restorable and is_repository_up),
         full_backup_ts=max(full_backups, default=None),
     )
 

@@ -9,7 +9,7 @@ from typing import Literal
 from manor.delivery.project_section import MountRecord
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.model.views.protection import Protection, protection_of
+from manor.model.views.protection import Protection, find_live_nodes, protection_of
 from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
@@ -49,7 +49,7 @@ def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Invento
     forgotten = schedule.cluster.forgotten
     pins = schedule.pins
     nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
-    live_nodes = {host for host, node in nodes.items() if node.state != "dead"}
+    live_nodes = find_live_nodes(nodes)
     inventory = Inventory(
         volumes={key: _describe(key, pin, nodes.get(pin.host), live_nodes) for key, pin in pins.items()},
         live_nodes=live_nodes,
