@@ -11,6 +11,10 @@ from tests.compose.test_compiler import Compiled
 
 TWO_PORTS = "ports: ['81:81', '82:82']"
 MOUNTED = "volumes: ['data:/data']"
+PUBLIC = "volumes: ['./public:/public:ro']"
+SECRET = "secrets: {key: {environment: PASSWORD}}"
+REPLICATED = "volumes: {data: {x-manor: {replicated: true}}}"
+TRAEFIK = "  proxy: {image: traefik, ports: ['80:80'], command: [--providers.docker]}"
 PRINTED = "PRINTED"  # stands for the text that the remedy's group has matched
 
 
@@ -30,6 +34,8 @@ def follow(directory, refused, remedy, followed):
 @pytest.fixture
 def directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "public").mkdir()
+    (tmp_path / "public/index.html").touch()
     return tmp_path
 
 
@@ -66,6 +72,35 @@ def directory(tmp_path, monkeypatch):
             "add `(.*)`",
             f"{TWO_PORTS}, x-manor: {{routes: [{{domain: a.test, PRINTED: 82}}]}}",
         ),
+        ("mem_limit: much", "write for example `(.*?)`", "mem_limit: PRINTED"),
+        ("mem_limit: much", "or `(.*)`", "mem_limit: PRINTED"),
+        ("cpus: half", "write for example `(.*)`", "cpus: PRINTED"),
+        ("stop_grace_period: long", "such as `(.*?)`", "stop_grace_period: PRINTED"),
+        ("read_only: maybe", "write `(.*?)`", "read_only: PRINTED"),
+        ("command: [sleep, 1]", "write `(.*)`", "command: [sleep, PRINTED]"),
+        ("hostname: 'a b'", "write up to 64 letters, digits and `(.*)`", "hostname: aPRINTEDb"),
+        ("ports: ['99999:81']", "such as `(.*)`", "ports: ['PRINTED:PRINTED']"),
+        ("ports: ['here:81:81']", "write for example `(.*)`", "ports: ['PRINTED:81:81']"),
+        ("ports: ['81:81/http']", "or `(.*)`", "ports: ['81:81/PRINTED']"),
+        ("volumes: ['.:/a:ro:b']", "or `SOURCE(.*)`", "volumes: ['./public/PRINTED']"),
+        ("volumes: ['./public:/a:fast']", "write `(.*?)`", "volumes: ['./public:/a:PRINTED']"),
+        ("extra_hosts: [a]", "write `NAME(.*)ADDRESS`", "extra_hosts: [aPRINTED192.0.2.1]"),
+        ("healthcheck: {test: [check]}", "put `(.*)` in front", "healthcheck: {test: [PRINTED, check]}"),
+        ("env_file: lost.env", "or set `(.*)`", "env_file: [{path: lost.env, PRINTED}]"),
+        ("command: '${'", "or `(.*)` for a literal", "command: 'PRINTED{'"),
+        ("command: 'a ${'", "or `(.*?)`", "command: 'a PRINTED'"),
+        ("deploy: 1", r"write a mapping \(`key: value`", "deploy: {replicas: 1}"),
+        (
+            "deploy: {placement: {constraints: [ssd]}}",
+            "write `(.*?)`",
+            "deploy: {placement: {constraints: [PRINTED]}}",
+        ),
+        (
+            "deploy: {placement: {constraints: [ssd]}}",
+            "or `(.*?)`",
+            "deploy: {placement: {constraints: [PRINTED]}}",
+        ),
+        ("network_mode: 'service:db', scale: 2", "run one instance", "network_mode: 'service:db'"),
     ],
 )
 def test_the_remedy_for_a_key_of_a_service(directory, refused, remedy, followed):
@@ -79,11 +114,114 @@ def test_the_remedy_for_a_key_of_a_service(directory, refused, remedy, followed)
         ("x-manor: {size: 20g}", "add `(.*)`", "x-manor: {size: 20g, PRINTED}"),
         ("x-manor: {replicated: true, size: 1k}", "for example `(.*)`", "x-manor: {replicated: true, size: PRINTED}"),
         ("external: true", "remove `external`", ""),
+        ("x-manor: {copies: 3}", "write `backup`, `(.*?)`", "x-manor: {PRINTED: true}"),
+        ("driver: local, driver_opts: {type: nfs}", "remove `driver` and `driver_opts`", ""),
     ],
 )
 def test_the_remedy_for_a_key_of_a_volume(directory, refused, remedy, followed):
     before, after = ([MOUNTED, f"volumes: {{data: {{{keys}}}}}"] for keys in (refused, followed))
     assert list(follow(directory, before, remedy, after).native.volumes) == ["data"]
+
+
+@pytest.mark.parametrize(
+    ("refused", "remedy", "followed", "effect"),
+    [
+        ("1", "write `(.*)`", "PRINTED", "'action': 'alert'"),
+        ("{update: 1}", "write `(.*)`", "{update: PRINTED}", "'action': 'alert'"),
+        ("{updat: {watch: alert}}", "`(update)`", "{PRINTED: {watch: alert}}", "'action': 'alert'"),
+        ("{file: [./public]}", "`(files)`", "{PRINTED: [./public]}", "public"),
+        ("{update: {watch: always}}", "or `(.*)`", "{update: {watch: PRINTED}}", "'action': 'off'"),
+        ("{update: {watch-for: 1s}}", "from `(.*?)`", "{update: {watch-for: PRINTED}}", "'seconds': 10"),
+        ("{update: {watch-for: 2h}}", "to `(.*?)`", "{update: {watch-for: PRINTED}}", "'seconds': 3600"),
+        ("{update: {max-wait: 1h}}", "to `(.*?)`", "{update: {max-wait: PRINTED}}", "'pause_max_wait': 300"),
+        ("{update: {steps: 1}}", "write `(.*)`", "{update: {PRINTED}}", "'share': '25%'"),
+        ("{update: {steps: [{share: 0}]}}", "as in `(.*)`", "{update: {steps: [PRINTED]}}", "'share': '25%'"),
+        (
+            "{update: {steps: [{share: 50%}, {share: 10%}]}}",
+            "as in `(.*)`",
+            "{update: {steps: [{share: 50%}, PRINTED]}}",
+            "'share': '75%'",
+        ),
+        (
+            "{update: {steps: [{share: 100%}, {share: 10%}]}}",
+            "remove this step",
+            "{update: {steps: [{share: 100%}]}}",
+            "'share': '100%'",
+        ),
+        (
+            "{update: {steps: [{share: 50%, hold: long}]}}",
+            "or `(.*)`",
+            "{update: {steps: [{share: 50%, hold: PRINTED}]}}",
+            "'hold': 'manual'",
+        ),
+    ],
+)
+def test_the_remedy_for_a_top_level_setting(directory, refused, remedy, followed, effect):
+    keys = f"scale: 4, {PUBLIC}"
+    compiled = follow(directory, [keys, f"x-manor: {refused}"], remedy, [keys, f"x-manor: {followed}"])
+    assert effect in str(compiled.native.spec.document)
+
+
+@pytest.mark.parametrize(
+    ("refused", "remedy", "followed"),
+    [
+        (["", "x-manor: {domains: [a.test]}"], "move it into a service", ["x-manor: {domains: ['a.test:80']}"]),
+        ([MOUNTED], "add it under the top-level `(.*)`", [MOUNTED, "PRINTED: {data: }"]),
+        (["", "x-manor: {env: remote}"], "or `(.*)`", ["", "x-manor: {env: PRINTED}"]),
+        ([PUBLIC, "x-manor: {files: 1}"], r"write `(.*)directory\]`", [PUBLIC, "x-manor: {PRINTEDpublic]}"]),
+        (
+            [PUBLIC, "x-manor: {files: [/public]}"],
+            "write the part before the colon",
+            [PUBLIC, "x-manor: {files: [./public]}"],
+        ),
+        (
+            ["secrets: [key]", "secrets: {key: {}}"],
+            "set `(.*)`, for example",
+            ["secrets: [key]", "secrets: {key: {PRINTED: .env}}"],
+        ),
+        (
+            ["secrets: [{source: key, mode: all}]", SECRET],
+            "write for example `(.*)`",
+            ["secrets: [{source: key, mode: PRINTED}]", SECRET],
+        ),
+        (
+            [MOUNTED, "volumes: {data: {driver_opts: {type: tmpfs}}}"],
+            "list its mount point in the service's `(.*)`",
+            ["PRINTED: [/data]"],
+        ),
+        (
+            [f"{MOUNTED}, deploy: {{mode: global}}", REPLICATED],
+            "remove `mode: global`",
+            [f"{MOUNTED}, deploy: {{}}", REPLICATED],
+        ),
+        (
+            ["network_mode: 'service:vpn'", "  vpn: {image: x, network_mode: 'service:web'}"],
+            "remove `network_mode` from one",
+            ["network_mode: 'service:vpn'", "  vpn: {image: x}"],
+        ),
+        (
+            ["network_mode: 'service:vpn'", "  vpn: {image: x, deploy: {mode: global}}"],
+            "give both the same `deploy.mode`",
+            ["network_mode: 'service:vpn', deploy: {mode: global}", "  vpn: {image: x, deploy: {mode: global}}"],
+        ),
+    ],
+)
+def test_a_remedy_that_involves_another_part_of_the_file(directory, refused, remedy, followed):
+    assert "web" in follow(directory, refused, remedy, followed).native.images
+
+
+@pytest.mark.parametrize(
+    ("refused", "remedy", "followed"),
+    [
+        ("priority: '1'", "add one such as (.*?`\\))", "rule: 'PRINTED'"),
+        ("rule: 'Host(`a.test`) b'", "write one such as (.*)", "rule: 'PRINTED'"),
+        ("rule: 'PathPrefix(`/a`)'", "add (.*) to each", "rule: 'PathPrefix(`/a`) && PRINTED'"),
+    ],
+)
+def test_the_remedy_for_a_traefik_router(directory, refused, remedy, followed):
+    keys = "expose: [80], labels: {{traefik.enable: 'true', traefik.http.routers.web.{}}}"
+    compiled = follow(directory, [keys.format(refused), TRAEFIK], remedy, [keys.format(followed), TRAEFIK])
+    assert "example.com" in str(compiled.role["daemons"]["web"])
 
 
 @pytest.mark.parametrize("setting", ["update: {watch: auto}", "data: [./uploads]"])
@@ -97,7 +235,7 @@ def test_the_remedies_for_a_secret_lead_to_one_that_is_mounted(directory):
     external, unset = (["secrets: [key]", f"secrets: {{key: {{{keys}}}}}"] for keys in ("external: true", "PRINTED: A"))
     with pytest.raises(ConfigError, match=r"variable A, which is not set; set it in \.env"):
         follow(directory, external, "or `(.*)` instead", unset)
-    compiled = compile_web(directory, "secrets: [key]", "secrets: {key: {environment: PASSWORD}}")
+    compiled = compile_web(directory, "secrets: [key]", SECRET)
     assert type(compiled.config("web").volumes["/run/secrets/key"]) is SecretFile
 
 

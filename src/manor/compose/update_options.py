@@ -6,7 +6,14 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final, get_args
 
-from manor.compose.extension import CanaryStep, ProjectExtension, UpdateOptions, keys_of
+from manor.compose.extension import (
+    CanaryStep,
+    ProjectExtension,
+    ServiceExtension,
+    UpdateOptions,
+    VolumeExtension,
+    keys_of,
+)
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.parser.readers import suggest
 from manor.config.units import parse_duration
@@ -57,7 +64,8 @@ class _Reader:
                 self._error(path, f"not a mapping; write `{example}`")
             return {}
         for key in (key for key in value if key not in keys):
-            remedy = suggest(key, keys) if path[1:] else "write `update`, or move it into a service or volume"
+            is_misplaced = not path[1:] and key in (*keys_of(ServiceExtension), *keys_of(VolumeExtension))
+            remedy = "move it into a service or volume" if is_misplaced else suggest(key, keys)
             self._error((*path, key), f"unknown key `{key}`; {remedy}")
         return value
 
@@ -92,8 +100,11 @@ class _Reader:
             self.mapping(step, path, keys_of(CanaryStep), _STEP)
             share = _share(step.get("share"))
             hold = str(step.get("hold", "0s"))
-            if share <= reached:
-                self._error((*path, "share"), f"`share` must be a percentage above {reached:g}%, as in `{_STEP}`")
+            if share <= reached and reached >= 100:
+                self._error(path, "an earlier step already has all instances; remove this step")
+            elif share <= reached:
+                example = f"{{ share: {min(reached + 25, 100):g}%, hold: 2m }}"
+                self._error((*path, "share"), f"`share` must be a percentage above {reached:g}%, as in `{example}`")
             elif hold != "manual" and _seconds(hold) is None:
                 self._error((*path, "hold"), "invalid `hold`; write a duration such as `2m`, or `manual`")
             else:
