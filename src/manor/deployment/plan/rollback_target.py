@@ -38,7 +38,7 @@ def _older_versions(role: RoleInfo) -> list[str]:
 
 def _no_target(name: str, role: RoleInfo) -> DeployFailed:
     older = _older_versions(role)
-    remedy = "the nodes have no older release, so run `manor deploy` with code that works"
+    remedy = "the nodes have no older release, so deploy code that works"
     if older:
         version = next((version for version in older if version not in role.failed_versions), older[0])
         remedy = f"`manor rollback -p {name} {version}` starts that release anyway"
@@ -68,7 +68,7 @@ def failed_rollback_target(reads: Connection, name: str, role: RoleInfo) -> str 
 def rollback_target(name: str, role: RoleInfo, version: str | None) -> str:
     """Return the named version, or the one that served before. Raises DeployFailed if it cannot be reached."""
     if not role.version:
-        raise DeployFailed(f"`{name}` is not deployed; run `manor deploy`")
+        raise DeployFailed(f"`{name}` is not deployed, so there is nothing to roll back")
     if version is None or version == role.rollback_to:
         return previous_version(name, role)
     if version not in role.versions:
