@@ -1,4 +1,4 @@
-"""The commands that messages suggest exist, and those that change a project name it."""
+"""The commands, keys and pages that messages quote exist, and a command that changes a project names it."""
 
 import argparse
 import ast
@@ -6,29 +6,48 @@ import functools
 import re
 from pathlib import Path
 
+import pytest
+
 import manor
 from manor import cli
 from manor.cli.runner import Command
+from manor.compose.extension import ProjectExtension, ServiceExtension, VolumeExtension, schema_of
+from tests.docs.pages import DOCS
 
 SOURCE = Path(manor.__file__).parent
 VALUE = "VALUE"
 
 
 @functools.cache
-def suggestions():
-    """Return the file and the words of each `manor ...` in the source. VALUE stands for an expression."""
+def texts():
+    """Return the file and the text of each string in the source. VALUE stands for an expression.
+
+    A command line that is given word by word, as in a problem's `command`, counts as quoted.
+    """
     found = []
     for file in SOURCE.rglob("*.py"):
-        source = file.read_text()
-        for node in ast.walk(ast.parse(source)) if "`manor " in source else ():
-            if isinstance(node, ast.JoinedStr):
-                text = "".join(part.value if isinstance(part, ast.Constant) else VALUE for part in node.values)
-            elif isinstance(node, ast.Constant):
-                text = str(node.value)
-            else:
-                continue
-            commands = re.findall("`manor ([a-z][^`|]*)[`|]", text)
-            found += [(str(file.relative_to(SOURCE)), command.split()) for command in commands]
+        source, name = file.read_text(), str(file.relative_to(SOURCE))
+        for node in ast.walk(ast.parse(source)) if re.search('`manor |"manor",|x-manor|docs/', source) else ():
+            match node:
+                case ast.JoinedStr(parts):
+                    found.append((name, "".join(map(text_of, parts))))
+                case ast.Constant(str(text)):
+                    found.append((name, text))
+                case ast.Tuple([ast.Constant("manor"), ast.Constant(), *_]) if name.startswith("model/"):
+                    found.append((name, f"`{' '.join(map(text_of, node.elts))}`"))
+    return found
+
+
+def text_of(node):
+    return str(node.value) if isinstance(node, ast.Constant) else VALUE
+
+
+def quoted(pattern):
+    return [(file, match) for file, text in texts() for match in re.findall(pattern, text)]
+
+
+def suggestions():
+    found = [(file, command.split()) for file, command in quoted("`manor ([a-z][^`|]*)[`|]")]
     assert len(found) > 300
     return found
 
@@ -36,37 +55,86 @@ def suggestions():
 @functools.cache
 def parser_of(name):
     command = cli._load(name)
-    return command.parser() if isinstance(command, Command) else None
+    return allow_placeholders(command.parser()) if isinstance(command, Command) else None
 
 
-def unknown_word(words):
-    """Return the first subcommand or option that does not exist."""
-    name, *arguments = [word.removesuffix(VALUE) or VALUE for word in words]
+def allow_placeholders(parser):
+    """Let a word in capitals stand for any value, and a command be named without its arguments."""
+    convert, check = parser._get_value, parser._check_value
+    parser._get_value = lambda action, word: word if re.search("[A-Z]{2}", word) else convert(action, word)
+    parser._check_value = lambda action, word: word == VALUE or check(action, word)
+    parser.error, parser.allow_abbrev = reject, False
+    for group in parser._mutually_exclusive_groups:
+        group.required = False
+    for action in parser._actions:
+        action.required = False
+        if isinstance(action, argparse._SubParsersAction):
+            for subparser in set(action.choices.values()):
+                allow_placeholders(subparser)
+    return parser
+
+
+def reject(message):
+    raise ValueError(message)
+
+
+def rejection(words):
+    """Return why the real parser rejects a command line, or None."""
+    name, *arguments = [re.sub(f"(?<=[a-z]){VALUE}$", "", word) for word in words if word != "--help"]
     if name not in cli.SUBCOMMANDS:
-        return name
-    parser = parser_of(name)
-    for word in arguments if parser is not None else ():
-        groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
-        if word.startswith("-"):
-            if word.partition("=")[0] not in parser._option_string_actions:
-                return word
-        elif groups and word != VALUE:
-            if word not in groups[0].choices:
-                return word
-            parser = groups[0].choices[word]
-        elif name in ("exec", "run"):  # the rest is the container's
-            break
-    return None
+        return f"no command {name}"
+    if (parser := parser_of(name)) is None:
+        return None
+    parse = parser.parse_intermixed_args if cli._load(name).intermixed else parser.parse_args
+    errors = []
+    # An option may be named without its value, and an expression may stand for options.
+    for attempt in (arguments, [*arguments, VALUE], " ".join(arguments).replace(f" {VALUE} --", " --", 1).split()):
+        try:
+            parse(attempt)
+        except ValueError as error:
+            errors.append(str(error))
+        else:
+            return None
+    return errors[0]
 
 
-def test_suggested_commands_and_options_exist():
-    assert unknown_word(["volumes", "move", "data", "--fast"]) == "--fast"
-    assert [(file, words) for file, words in suggestions() if unknown_word(words)] == []
+@pytest.mark.parametrize(
+    "words", ["deplyo", "volumes mvoe", "volumes move data --fast", "rollback v1 v2", "deploy --builder fast"]
+)
+def test_a_wrong_suggestion_would_be_noticed(words):
+    assert rejection(words.split())
+
+
+def test_suggested_commands_parse():
+    assert [(file, words, error) for file, words in suggestions() if (error := rejection(words))] == []
+
+
+def has_key(schema, path):
+    """Return whether the keys of `path` lead somewhere in a JSON Schema."""
+    if not path:
+        return True
+    if path[0] in schema.get("properties", ()):
+        return has_key(schema["properties"][path[0]], path[1:])
+    return any(has_key(choice, path) for choice in schema.get("anyOf", ()))
+
+
+def test_quoted_keys_of_x_manor_exist():
+    schemas = [schema_of(place) for place in (ServiceExtension, VolumeExtension, ProjectExtension)]
+    found = quoted(r"x-manor((?:\.[a-z][a-z-]*|: \{ [a-z][a-z-]*)+)")
+    assert len(found) > 20
+    paths = [(file, re.findall("[a-z-]+", keys)) for file, keys in found]
+    assert [(file, path) for file, path in paths if not any(has_key(schema, path) for schema in schemas)] == []
+
+
+def test_quoted_pages_exist():
+    pages = quoted(r"(?<![\w/])docs/([\w/-]+\.md)")
+    assert pages
+    assert [(file, page) for file, page in pages if not (DOCS / page).exists()] == []
 
 
 def test_a_suggested_change_names_its_project():
     """Otherwise, following the advice of `manor -p staging ...` would change production."""
-    changes = ("stop", "start", "restart", "scale", "kill", "rollback", "down", "maintenance")
+    changes = ("stop", "start", "restart", "scale", "kill", "rollback", "down", "maintenance", "env")
     concrete = [(file, words) for file, words in suggestions() if words[0] in changes and VALUE in words]
     assert concrete
     assert [(file, words) for file, words in concrete if "-p" not in words] == []

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import shlex
 import stat
 import subprocess
 from collections.abc import Mapping
@@ -61,17 +62,24 @@ class StoredFiles:
         self.used: dict[Path, FileUsage] = {}  # what the project has asked for
         self._checkout = checkout
         self._files = env.files
+        self._project = ""  # `load` sets it
 
     def __call__(self, path: Path, usage: FileUsage) -> PrivateFile | None:
         self.used.setdefault(Path(os.path.normpath(path)), usage)
         if self._checkout.contains(path) and (entries := self._files.get(self._checkout.name_of(path))):
             return PrivateFile(join_file(entries), is_executable=entries[0].kind == "executable")
         if self._checkout.is_private(path):
-            raise FileNotFoundError(errno.ENOENT, "the cluster does not store it (see `manor env push`)")
+            push = self._push_command(self._checkout.name_of(path))
+            raise FileNotFoundError(errno.ENOENT, f"the cluster does not store it (see {push})")
         return None
+
+    def _push_command(self, name: str) -> str:
+        """Return the command that stores only this file, for a project that may not be the directory's default."""
+        return f"`manor env push {shlex.quote(name)} -p {self._project}`"
 
     def load(self, name: str, selection: Selection, diagnostics: Diagnostics) -> Project:
         """Load the project of the working directory. The stored `.env` wins over the shell."""
+        self._project = name
         ignored = self._overriding_variables() | self._exported_variables()
         shell = {variable: value for variable, value in os.environ.items() if variable not in ignored}
         selection = replace(selection, env_files=(), name=name, file_source=self)
@@ -89,13 +97,15 @@ class StoredFiles:
                 warnings.append(f"{shown} is outside of the checkout, so it is read here, and not from the cluster")
             elif name not in self._files:
                 if self._checkout.is_private(path):
-                    warnings.append(f"your {shown} is not used: the cluster has no such file; see `manor env push`")
+                    remedy = f"see {self._push_command(name)}"
+                    warnings.append(f"your {shown} is not used: the cluster has no such file; {remedy}")
             elif (difference := describe_difference(path, self._files[name])) is not None:
-                remedy = "`manor env push` stores yours, and `manor env pull` replaces it"
+                pull = f"`manor env pull {shlex.quote(name)} -p {self._project}`"
+                remedy = f"{self._push_command(name)} stores yours, and {pull} replaces it"
                 warnings.append(f"your {shown} is not used, and differs from the cluster's{difference}; {remedy}")
         if names := sorted(self._overriding_variables()):
             problem = f"the shell's {_listed(names)} is not used, because the cluster's .env has another value"
-            warnings.append(f"{problem}; see `manor env unset`")
+            warnings.append(f"{problem}; see `manor env unset {names[0]} -p {self._project}`")
         return warnings
 
     def _overriding_variables(self) -> set[str]:

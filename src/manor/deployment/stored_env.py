@@ -28,4 +28,6 @@ def edit_env(connection: Connection, project: str, entries: Sequence[EnvEntry]) 
         stored = connection.agent.send("POST", f"/v1/projects/{project}/env/edit", body, ProjectEnv)
     values = {entry.key: entry.secret for entry in stored.entries}
     if lost := [entry.name or entry.file for entry in entries if values.get(entry.key) != entry.secret]:
-        raise ManorError(f"someone has changed {', '.join(lost)} at the same time; see `manor env history`")
+        raise ManorError(
+            f"someone has changed {', '.join(lost)} at the same time; see `manor env history -p {project}`"
+        )

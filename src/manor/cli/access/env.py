@@ -6,6 +6,7 @@ import argparse
 import getpass
 import os
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -108,11 +109,12 @@ def _set(context: Context) -> None:
     name, file = context.options.name, context.options.stored_file
     env = _fetch(context)
     entries = env.files.get(file, [])
+    push = f"`manor env push {shlex.quote(file)} -p {context.project.name}`"
     if not entries and file != DOTENV:
-        raise NotFound(f"the cluster has no {file} for {context.project.name}; store it with `manor env push`")
+        raise NotFound(f"the cluster has no {file} for {context.project.name}; store it with {push}")
     kind = entries[0].kind if entries else "env"
     if kind not in ENV_KINDS:
-        raise ManorError(f"{file} is a file of `secrets`, and has no variables; replace it with `manor env push`")
+        raise ManorError(f"{file} is a file of `secrets`, and has no variables; replace it with {push}")
     line = format_assignment(name, _read_value(name), kind)
     positions = {entry.name: entry.position for entry in entries}
     position = positions.get(name, max(positions.values(), default=-1) + 1)
@@ -141,7 +143,8 @@ def _unset(context: Context) -> None:
 def _require_variables(context: Context, entries: Sequence[EnvEntry], names: Sequence[str]) -> None:
     if unknown := [name for name in names if name not in (entry.name for entry in entries)]:
         place = f"{context.options.stored_file} of {context.project.name}"
-        raise NotFound(f"the cluster's {place} has no {', '.join(unknown)}; see `manor env list`")
+        remedy = f"see `manor env list -p {context.project.name}`"
+        raise NotFound(f"the cluster's {place} has no {', '.join(unknown)}; {remedy}")
 
 
 def _remove(context: Context) -> None:
@@ -163,7 +166,8 @@ def _push(context: Context) -> None:
         elif path.exists() and not checkout.contains(path):
             context.warn(f"{shown_path(path)} is outside of the checkout, and is not stored")
     if not sources:
-        raise ManorError("this checkout has no .env, env file or file of `secrets` that git lacks; see `manor env set`")
+        problem = "this checkout has no .env, env file or file of `secrets` that git lacks"
+        raise ManorError(f"{problem}; store a variable with `manor env set NAME -p {context.project.name}`")
     names = _chosen(context, sorted(sources), "this checkout's private files are")
     files = {name: read_entries(sources[name][0], name, sources[name][1]) for name in names}
     _store(context, env, edit_towards(env, files), asks=True)
@@ -178,7 +182,8 @@ def _pull(context: Context) -> None:
     declared = {checkout.name_of(path) for path in stored.used if checkout.contains(path.parent.resolve() / path.name)}
     names = _chosen(context, [name for name in env.files if name in declared], "of this project's files, it has")
     if not names:
-        raise NotFound(f"the cluster has none of the files of {context.project.name}; see `manor env list`")
+        project = context.project.name
+        raise NotFound(f"the cluster has none of the files of {project}; see `manor env list -p {project}`")
     paths = {name: _local_path(context, checkout, name) for name in names}
     differences = {name: describe_difference(paths[name], env.files[name]) for name in names}
     edited = [name for name in names if differences[name] is not None and os.path.lexists(paths[name])]
@@ -209,7 +214,8 @@ def _restore(context: Context) -> None:
     backups = [backup for backup in _list_backups(context) if backup.id.startswith(wanted)]
     if not backups or (wanted and len(backups) > 1):
         which = f"single backup {wanted}" if wanted else "backup"
-        raise NotFound(f"the variables of {context.project.name} have no {which}; see `manor env backups`")
+        project = context.project.name
+        raise NotFound(f"the variables of {project} have no {which}; see `manor env backups -p {project}`")
     backup = backups[-1]
     saved = call(context.cluster.remote(_login(context)), ReadEnvBackup(backup.id)).env
     context.note(f"backup {backup.id[:8]} has the variables as of {format_time(backup.revision)}")
