@@ -1,9 +1,11 @@
 """Each refusal of a Compose file names a remedy, and the file compiles once that is followed."""
 
 import re
+import shlex
 
 import pytest
 
+from manor.cli.access import sandbox
 from manor.config.errors import ConfigError
 from manor.lithos.formats.container import Persistent, Readonly, SecretFile
 from manor.model.allowances import Allowances
@@ -113,6 +115,7 @@ def test_the_remedy_for_a_key_of_a_service(directory, refused, remedy, followed)
         ("x-manor: 1", "write `(.*)`", PRINTED),
         ("x-manor: {size: 20g}", "add `(.*)`", "x-manor: {size: 20g, PRINTED}"),
         ("x-manor: {replicated: true, size: 1k}", "for example `(.*)`", "x-manor: {replicated: true, size: PRINTED}"),
+        ("x-manor: {replicated: true, size: 1k}", "has (.*?) to", "x-manor: {replicated: true, size: PRINTED}"),
         ("external: true", "remove `external`", ""),
         ("x-manor: {copies: 3}", "write `backup`, `(.*?)`", "x-manor: {PRINTED: true}"),
         ("driver: local, driver_opts: {type: nfs}", "remove `driver` and `driver_opts`", ""),
@@ -254,3 +257,33 @@ def test_the_path_that_replaces_a_volume_driver_is_the_nodes_own(directory, opti
     allowed = Allowances(**{field: ("/mnt/shop/media",)})
     text = f"services: {{web: {{image: x, volumes: ['{mount}']}}}}"
     assert type(Compiled(directory, text, own_sandbox=True, allowances=allowed).config("web").volumes["/data"]) is kind
+
+
+@pytest.mark.parametrize(
+    ("keys", "top"),
+    [
+        ("cap_add: [SYS_PTRACE]", ""),
+        ("network_mode: host", ""),
+        ("volumes: ['/srv/two words:/data:ro']", ""),
+        ("networks: [shared]", "networks: {shared: {external: true}}"),
+        ("cap_add: [SYS_PTRACE, NET_ADMIN], volumes: ['/srv/a:/a:ro']", ""),
+    ],
+)
+def test_the_commands_that_allow_more_suffice(directory, keys, top):
+    text = f"services: {{web: {{image: x, {keys}}}}}\n{top}"
+    with pytest.raises(ConfigError) as refusal:
+        Compiled(directory, text, allowances=Allowances())
+    commands = re.findall("`manor sandbox allow shop (.*?)`", str(refusal.value))
+    assert commands, refusal.value
+    options = sandbox.main.parser().parse_args(["allow", "shop", *shlex.split(" ".join(commands))])
+    assert "sandbox" not in Compiled(directory, text, allowances=sandbox._named_grants(options)).warnings
+
+
+def test_the_remedy_for_a_line_of_an_env_file(directory):
+    text = "services: {web: {image: x, env_file: web.env}}"
+    (directory / "web.env").write_text("a note: and = more\n")
+    with pytest.raises(ConfigError) as refusal:
+        Compiled(directory, text)
+    assignment, comment = re.findall("`(.*?)`", str(refusal.value))
+    (directory / "web.env").write_text(f"{comment} a note: and = more\n{assignment}\n")
+    assert Compiled(directory, text).project.data["services"]["web"]["environment"] == {"NAME": "value"}

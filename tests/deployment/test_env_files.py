@@ -1,6 +1,7 @@
 """`manor deploy` says which env files it reads, and which secrets a second environment takes from the first."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -72,3 +73,9 @@ def test_the_shell_may_name_the_copy(monkeypatch):
     monkeypatch.setenv("COMPOSE_PROJECT_NAME", "staging")
     lines, has_stopped = review("", name=None, given=[], deployed=["shop"])
     assert has_stopped and "`staging` would get the same secrets as `shop`, from .env" in lines[1]
+
+
+def test_the_path_that_the_warning_prints_ends_the_sharing():
+    (_, warning), _ = review("env_file: web.env", deployed=["shop"])
+    path = re.search("write them like `(.*?)`", warning)[1]
+    assert review(f"env_file: '{path}'", deployed=["shop"]) == (["staging: variables are read from staging.env"], False)
