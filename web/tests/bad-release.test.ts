@@ -84,6 +84,8 @@ test("an update shows its phase and why it stays, and an earlier release why it 
   world.roleInfos = () => roles
   await page.goto(`${server.url}/project?name=shop`)
   await page.getByText("Updating from v3 to v4, holding:").waitFor()
-  await page.getByText("web is not ready, and is not being rolled back, because the schema has changed.").waitFor()
+  await page
+    .getByText("web is not ready yet; manor waits instead of rolling back, because the schema has changed.")
+    .waitFor()
   await page.getByRole("table", { name: "Releases" }).getByText("rows, files and queues were not compared").waitFor()
 })

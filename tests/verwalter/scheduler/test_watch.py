@@ -21,7 +21,7 @@ from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 HALF = {"web.v2": 0.5}
 MIGRATION = {"commands": {"migrate": {"image": "web.v2"}}, "role": {"commands": {"migrate": {"before-deploy": True}}}}
 CANARY = {"update": {"steps": [{"share": "50%", "hold": "10m"}]}}
-UNKNOWN = "and manor cannot tell whether v1 can read what was written since; no fingerprint was taken before the update"
+UNKNOWN = "and manor cannot tell whether v1 can read what was written since; the data was not checked before the update"
 SHORT = {"seconds": 60}
 
 

@@ -50,7 +50,7 @@ function WhyKept({ update: { unready, kept_because, overdue } }: { update: Updat
   if (!unready || !kept_because || overdue) return null
   return (
     <p class="small warning">
-      <Prose text={`${unready} is not ready, and is not being rolled back, because ${kept_because}.`} />
+      <Prose text={`${unready} is not ready yet; manor waits instead of rolling back, because ${kept_because}.`} />
     </p>
   )
 }

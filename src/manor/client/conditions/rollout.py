@@ -354,7 +354,9 @@ class _Obstacles(msgspec.Struct):
             found[Kind.JOB_FAILED, job] = Trouble(name, f"{job} failed; retrying", [job])
         update = role.update
         if update is not None and update.kept_because and update.unready and not update.overdue:
-            cause = f"{update.unready} is not ready, and is not being rolled back, because {update.kept_because}"
+            cause = (
+                f"{update.unready} is not ready yet; manor waits instead of rolling back, because {update.kept_because}"
+            )
             remedy = f"`manor rollback -p {name}` returns to {role.rollback_to or update.from_} now."
             if update.unready not in serving:
                 remedy = f"Requests to it may soon fail. {remedy}"

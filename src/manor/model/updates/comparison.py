@@ -27,7 +27,7 @@ class DataState(NamedTuple):
 def compare(left: LeftData | None, now: DataObservation) -> DataState:
     """Return whether the data has changed since a release left it. Whatever was not observed makes that unknown."""
     if left is None:
-        return DataState(Data.UNKNOWN, "no fingerprint was taken before the update")
+        return DataState(Data.UNKNOWN, "the data was not checked before the update")
     if change := left.rewritten or describe_schema_change(left, now):
         return DataState(Data.CHANGED, change)
     if doubt := left.doubt or left.unobserved or now.unobserved or now.file_doubt:

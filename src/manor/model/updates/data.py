@@ -129,5 +129,5 @@ def _why_unseen(role: RoleRound, update: Update, daemon: str) -> str | None:
         return None
     check = role.state.data_check
     if check is None or not check.baseline:
-        return "no fingerprint was taken before the update"
+        return "the data was not checked before the update"
     return check.latest.unobserved or check.latest.file_doubt or find_unlisted_place(role, update, daemon)
