@@ -1,10 +1,11 @@
 import assert from "node:assert/strict"
 import { test } from "node:test"
 import type { Process } from "../src/api/cantal.ts"
+import type { Problem } from "../src/api/types.ts"
 import { commandOf, mayActOn } from "../src/lib/commands.ts"
 import { gridOf, parseRange, rangeParams, SPANS, windowOf } from "../src/api/time-range.ts"
 import { findIncidents, mostFailing, unsuspectedFor } from "../src/lib/incidents.ts"
-import { graphGroups, replacementOf } from "../src/lib/cluster.ts"
+import { graphGroups, nodeLabelOf, replacementOf } from "../src/lib/cluster.ts"
 import { publicHost, urlOf } from "../src/lib/endpoints.ts"
 import { bytes, count, duration, listed, percent, short, withUnit } from "../src/lib/format.ts"
 import { linePerService } from "../src/lib/graph-queries.ts"
@@ -15,6 +16,14 @@ import { rates, rows } from "../src/lib/processes.ts"
 import { completions, placeAt, unitOf } from "../src/lib/promql.ts"
 import { extendGrid, type Grid } from "../src/api/series.ts"
 import { World } from "../dev/world.ts"
+
+test("a node's label says whose problem it is", () => {
+  const label = (kind: string, role: string | null, subject: string | null) =>
+    nodeLabelOf({ kind, role, subject } as Problem)
+  assert.equal(label("not_ready", "shop", "web"), "web: not ready")
+  assert.equal(label("render_failed", "shop", null), "shop: render failed")
+  assert.equal(label("node_dead", null, "node1"), "down")
+})
 
 test("graphs have a line per daemon, and per version during an update", () => {
   const world = new World()

@@ -68,7 +68,7 @@ export function TimeRangePicker({ range, unlimited }: { range: TimeRange; unlimi
           </button>
         ))}
         <button aria-pressed={isFixed} onClick={freeze} title="Absolute times, which a link keeps">
-          Fixed
+          Custom
         </button>
       </span>
       {isFixed && (

@@ -21,6 +21,7 @@ function stretchesOf({ spans = [] }: VolumeInfo): Stretch[] {
 
 function describe({ kind, since, until }: Stretch, isLost: boolean): string {
   if (kind === "gap") return until ? `gap of ${duration(until - since)}` : "gap since then"
+  if (until && time(until) === time(since)) return `only the moment ${time(since)}`
   const end = until ? `to ${time(until)}` : isLost ? "until its node was lost" : "to now"
   return `${kind === "wal" ? "any moment" : "every few minutes"} from ${time(since)} ${end}`
 }

@@ -36,6 +36,11 @@ const LABELS: Record<string, string> = {
 } satisfies Partial<Record<Kind, string>>
 
 export const labelOf = (problem: Problem): string => LABELS[problem.kind] ?? problem.kind.replaceAll("_", " ")
+/** On a node, a service's problem names the service, so that it does not read as the state of the node. */
+export function nodeLabelOf(problem: Problem): string {
+  const owner = problem.role && (problem.subject ?? problem.role)
+  return owner ? `${owner}: ${labelOf(problem)}` : labelOf(problem)
+}
 export const toneOf = (problem: Problem | undefined): string => problem?.severity ?? ""
 
 /** The worst problem of each key, given the server's order. */

@@ -8,7 +8,7 @@ import { modeLabel, NodeTiles } from "../components/node-tiles.tsx"
 import { Headline, ProblemList, RoleSwatch, useInstances, useLeader, useProblems } from "../components/problems.tsx"
 import { SiteLink, useProjects, useRoleLink, type Projects } from "../components/projects.tsx"
 import { readyCount, RolloutProgress } from "../components/role-state.tsx"
-import { isRemoved, labelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
+import { isRemoved, labelOf, nodeLabelOf, newerVersion, rankOf, toneOf, worstBy } from "../lib/cluster.ts"
 import { plural } from "../lib/format.ts"
 import { link } from "../lib/router.ts"
 
@@ -114,7 +114,7 @@ function Nodes() {
     const [problem, mode] = [worst.get(name), modeLabel(node)]
     return {
       name,
-      label: problem ? labelOf(problem) : (mode ?? (name === leader && !isAlone ? "leader" : "")),
+      label: problem ? nodeLabelOf(problem) : (mode ?? (name === leader && !isAlone ? "leader" : "")),
       tone: toneOf(problem) || (mode && "warning"),
       instances: instances && (byNode.get(name) ?? []),
     }
