@@ -212,3 +212,16 @@ def test_the_version_names_the_commit():
     program = Path(sys.executable).with_name("manor")
     assert subprocess.check_output([program, "--version"], text=True) == f"manor {VERSION} ({head[:8]})\n"
     assert subprocess.check_output([program, "version", "--short"], text=True) == f"{VERSION}\n"
+
+
+def test_ctrl_c_during_the_imports_prints_no_traceback():
+    program = """if True:
+        import sys
+        from manor import cli
+        def interrupted(module):
+            raise KeyboardInterrupt
+        cli.import_module, sys.argv = interrupted, ["manor", "status"]
+        sys.exit(cli.main())
+    """
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (result.returncode, result.stderr) == (130, "")

@@ -12,6 +12,7 @@ from typing import Final
 from manor.kernel.startup import importing, preload_msgspec
 
 USAGE: Final = 2
+_INTERRUPTED: Final = 130
 # A deployment and its vagga process hold an object for each file of an image, which the collector would often rescan.
 _DEPLOY_GC_THRESHOLD: Final = 500_000
 
@@ -105,6 +106,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return USAGE
     if argv is not None:  # a library call must leave its caller's process as it is
         return _load(name)(rest)
+    try:
+        return _run_as_program(name, rest)
+    except KeyboardInterrupt:  # during the imports; a command handles its own
+        return _INTERRUPTED
+
+
+def _run_as_program(name: str, rest: list[str]) -> int:
     if name == "deploy":
         gc.set_threshold(_DEPLOY_GC_THRESHOLD)
     with importing():
