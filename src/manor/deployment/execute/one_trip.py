@@ -70,14 +70,13 @@ def start_in_one_trip(session: Session, release: BuiltRelease, allow_empty: Sequ
 
 def _find_targets(connection: Connection, sandbox: str) -> list[str]:
     """Return the nodes that get the images, first the one that responds. Empty if one is too old, or in doubt."""
-    nodes = connection.get("/v1/nodes?brief=1", dict[str, NodeInfo])
+    nodes = connection.get("/v1/nodes", dict[str, NodeInfo])
     living = {name: node for name, node in nodes.items() if node.state != "dead"}
     for node in living.values():
         if node.state != "alive" or node.report is None or not has_feature(node.report, Feature.ONE_TRIP):
             return []
     own = connection.get("/v1/status", Status).hostname
-    reports = {name: node.report for name, node in connection.get("/v1/nodes", dict[str, NodeInfo]).items()}
-    targets = [name for name in living if (report := reports.get(name)) and report.accepts_images(sandbox)]
+    targets = [name for name, node in living.items() if node.report and node.report.accepts_images(sandbox)]
     return sorted(targets, key=lambda name: name != own) if own in targets else []
 
 
