@@ -31,7 +31,10 @@ _PROGRAMS = (
 )
 
 # All that the launchers of manor, pip and uv refer to, apart from manor's modules.
-_LAUNCHER_NAMES = "__name__ sys argv exit path insert re sub endswith removesuffix importing main cantal verwalter_ctl"
+_LAUNCHER_NAMES = (
+    "__name__ sys argv exit path insert re sub endswith removesuffix "
+    "importing preload_msgspec main cantal verwalter_ctl"
+)
 
 
 def _is_own_program() -> bool:

@@ -19,12 +19,13 @@ UNNEEDED = {
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
     "manor.compatibility manor.lithos.process_config manor.model.health.problems manor.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
+    "manor.deployment.assemble.compose_project": "manor.databases.engines",
     "manor.lithos.network.name_server": "msgspec",
     "manor.verwalter.ingress.runner": "asyncio dataclasses prometheus_client ssl yaml",
     "manor.verwalter.scheduler.roles.round": "asyncio croniter ssl",
-    "manor.verwalter.service": "cryptography jinja2 prometheus_client.exposition",
+    "manor.verwalter.service": "cryptography jinja2 prometheus_client.exposition manor.databases statistics",
     "manor.lithos.commands.tree": "asyncio ssl",
-    "manor.lithos.master.lifecycle": "email http.client",
+    "manor.lithos.master.lifecycle": "email http.client tempfile",
     "manor.kernel.prometheus": "http.server ssl",
 }
 DECODED_BY_DEPLOY = ("compose.spec", "lithos.formats.container", "model.reports", "model.responses", "model.role_state")

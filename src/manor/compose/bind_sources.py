@@ -28,7 +28,6 @@ from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
 from manor.compose.spec import Mount
-from manor.databases.engines import RABBITMQ, servers_in
 from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.model.allowances import Allowances
 from manor.volumes.path_volumes import volume_for, volume_names
@@ -94,6 +93,8 @@ def _content(names: Iterable[str]) -> set[str]:
 
 def _has_server_files(names: set[str]) -> bool:
     """Return whether these are the files of a database server. Merged into a live database, they would corrupt it."""
+    from manor.databases.engines import RABBITMQ, servers_in  # only a project with mounts needs that table
+
     return bool(servers_in(names)) or PurePosixPath(RABBITMQ.default).name in names
 
 

@@ -14,7 +14,6 @@ import re
 import stat
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -134,6 +133,8 @@ def check_sqlite_files(volume: Path) -> list[str]:
 
 
 def _check_sqlite(volume: Path, path: str) -> bool:
+    import tempfile  # lithos never needs it
+
     with tempfile.TemporaryDirectory(dir=volume.parent) as directory, contextlib.ExitStack() as undo:
         for suffix in ("", "-wal", "-journal"):
             file = volume / f"{path}{suffix}"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from statistics import median_high, median_low
 
 
 def usual_offset_ms(offsets_ms: Collection[int]) -> int:
     """Return the median of the clocks' offsets from the leader's. Of two, the one closer to it counts."""
-    return min(median_low(offsets_ms), median_high(offsets_ms), key=abs)
+    ordered = sorted(offsets_ms)
+    return min(ordered[(len(ordered) - 1) // 2], ordered[len(ordered) // 2], key=abs)
 
 
 def describe_span(span_ms: float) -> str:

@@ -45,8 +45,9 @@ EXCLUDED: Final = re.compile(
 LAUNCHER: Final = """\
 #!/{home}/bin/python3 -I
 import sys
-from manor.kernel.startup import importing
+from manor.kernel.startup import importing, preload_msgspec
 with importing():
+    preload_msgspec()
     from {module} import {function}
 sys.exit({function}())
 """

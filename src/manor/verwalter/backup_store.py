@@ -16,7 +16,6 @@ from typing import BinaryIO, Final
 import aiohttp
 
 from manor.config.errors import ManorError
-from manor.databases.dump_check import DumpCheck
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
@@ -57,6 +56,8 @@ class BackupStore:
 
     async def download(self, sandbox: str, job: BackupJob, into: BinaryIO) -> None:
         """Copy a backup from the node `job.source`. Raises OSError, ManorError."""
+        from manor.databases.dump_check import DumpCheck  # most nodes never need it
+
         members = self._node.membership
         peer = next((id for id in members.responsive if members.members[id].hostname == job.source), None)
         if peer is None or (address := self._node.api_address(peer)) is None:

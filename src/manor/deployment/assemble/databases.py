@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from manor.compose.parser.model import Project
-from manor.databases.engines import LOGIN_VARIABLES
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.release import BuiltRelease, BuiltService, DeployFailed
 from manor.findings import Finding, Severity
@@ -41,6 +40,8 @@ def _find_logins(
     variables: Mapping[str, str], config: ContainerConfig, encrypted: Mapping[str, str]
 ) -> Iterator[tuple[str, str]]:
     """Yield the login variables with the fingerprints of their values. A secret stands in for a `NAME_FILE`."""
+    from manor.databases.engines import LOGIN_VARIABLES  # only a project with volumes needs that table
+
     fingerprints: dict[Secret, str] = {ciphertext: fingerprint for fingerprint, ciphertext in encrypted.items()}
     for name in filter(variables.get, LOGIN_VARIABLES):
         file = config.volumes.get(variables[name]) if name.endswith("_FILE") else None

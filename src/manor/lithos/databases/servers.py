@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import posixpath
 from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath
@@ -11,11 +12,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.databases.capabilities import Engine
-from manor.databases.engines import SERVERS
 from manor.lithos.databases.commands import Command, ReadScript, commands_run_by
 from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Volume
 
-_BY_PROGRAM: Final = {program: server for server in SERVERS for program in (*server.programs, *server.launchers)}
 _WITHOUT_DATA: Final = frozenset({"--version", "-V", "--help", "--describe-config"})
 
 
@@ -67,10 +66,17 @@ def data_paths(command: Command, read: ReadScript) -> Iterator[PurePosixPath]:
             yield path
 
 
+@functools.cache
+def _servers_by_program() -> Mapping[str, Engine]:
+    from manor.databases.engines import SERVERS  # only a container with volumes needs that table
+
+    return {program: server for server in SERVERS for program in (*server.programs, *server.launchers)}
+
+
 def _server_commands(command: Command, read: ReadScript) -> Iterator[tuple[Engine, Command]]:
     for written in commands_run_by(command, read):
         inner = _with_implied_program(written, read)
-        server = _BY_PROGRAM.get(inner.program)
+        server = _servers_by_program().get(inner.program)
         if server is not None and _opens_data(server, inner):
             yield server, inner
 
@@ -80,7 +86,7 @@ def _with_implied_program(command: Command, read: ReadScript) -> Command:
     arguments = command.words[1:]
     is_for_server = bool(arguments) and (arguments[0].startswith("-") or arguments[0].endswith(".conf"))
     if command.program == "docker-entrypoint.sh" and is_for_server:
-        for program in _BY_PROGRAM:
+        for program in _servers_by_program():
             if any(read(path) is not None for path in command.paths_of(program)):
                 return replace(command, words=[program, *arguments])
     return command
