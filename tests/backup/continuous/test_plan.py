@@ -165,6 +165,14 @@ def test_a_moment_uses_the_last_base_before_it_and_one_in_a_gap_is_refused():
     ]
 
 
+def test_a_span_without_a_length_is_listed_as_one_moment():
+    span = moments.Span(
+        volume=DATA, cluster="own", since=5 * HOUR, until=5 * HOUR, is_wal=False, id="s", snapshot_ids=["s"]
+    )
+    lines = list(describe_spans([span], "own", {}, lambda _: {}))
+    assert lines[2:] == ["  shop/data  only the moment 1970-01-01T05:00:00Z"]
+
+
 @pytest.mark.parametrize(("growing_since", "end"), [(5, 23), (22, 20)])
 def test_a_span_is_not_extended_by_the_progress_of_a_later_stream(growing_since, end):
     continuity = Continuity(protected_until=23 * HOUR, spans=(RestorableSpan(since=growing_since * HOUR),))

@@ -53,7 +53,9 @@ def _describe_volume(key: str, spans: Sequence[Span], cluster: str, continuity: 
             yield f"  {key}  gap of {span_ms(span.since - covered_until)}"
         origin = "" if span.cluster == cluster else f", cluster {span.cluster[:8]}"
         grain = "any moment" if span.is_wal else "every few minutes"
-        yield f"  {key}  {format_time(span.since)} to {format_time(until)}, {grain}{origin}"
+        first, last = format_time(span.since), format_time(until)
+        moments = f"only the moment {first}" if first == last else f"{first} to {last}, {grain}"
+        yield f"  {key}  {moments}{origin}"
         if span.settings_lost_after is not None:
             risk = f"moments after {format_time(span.settings_lost_after)} may get older settings"
             yield f"  {key}  {risk}, because the repository has lost a change"
