@@ -17,6 +17,7 @@ PUBLIC = "volumes: ['./public:/public:ro']"
 SECRET = "secrets: {key: {environment: PASSWORD}}"
 REPLICATED = "volumes: {data: {x-manor: {replicated: true}}}"
 TRAEFIK = "  proxy: {image: traefik, ports: ['80:80'], command: [--providers.docker]}"
+LONG_NAME = "a" * 63
 PRINTED = "PRINTED"  # stands for the text that the remedy's group has matched
 
 
@@ -103,6 +104,12 @@ def directory(tmp_path, monkeypatch):
             "deploy: {placement: {constraints: [PRINTED]}}",
         ),
         ("network_mode: 'service:db', scale: 2", "run one instance", "network_mode: 'service:db'"),
+        ("post_start: [{user: root}]", "`(command)`", "post_start: [{user: root, PRINTED: warm}]"),
+        (
+            "volumes: [{type: bind, target: /a}]",
+            "needs a `(.*)`",
+            "volumes: [{type: bind, target: /a, PRINTED: ./public}]",
+        ),
     ],
 )
 def test_the_remedy_for_a_key_of_a_service(directory, refused, remedy, followed):
@@ -177,6 +184,29 @@ def test_the_remedy_for_a_top_level_setting(directory, refused, remedy, followed
             "write the part before the colon",
             [PUBLIC, "x-manor: {files: [./public]}"],
         ),
+        (["", "  'a b': {image: x}"], "use letters, digits, `(.)`, `(.)` and `(.)`", ["", "  aPRINTED1: {image: x}"]),
+        (["", "volumes: {'a b': }"], "use letters, digits, `(.)`, `(.)` and `(.)`", ["", "volumes: {aPRINTED1: }"]),
+        (["", "  job: {command: x}"], "neither `(.*?)`", ["", "  job: {command: x, PRINTED: x}"]),
+        (
+            ["", f"  {LONG_NAME}: {{image: x}}"],
+            r"keep the old name in `networks\.default\.(.*)`",
+            ["", f"  short: {{image: x, networks: {{default: {{PRINTED: [{LONG_NAME}]}}}}}}"],
+        ),
+        (
+            ["volumes: ['./lost:/a']", "x-manor: {files: [./lost]}"],
+            "start it empty with `(.*?)`",
+            ["volumes: ['./lost:/a']", PRINTED],
+        ),
+        (
+            ["volumes: ['./public/index.html:/a/index.html']", "x-manor: {data: [./public/index.html]}"],
+            "mount its directory, and list that",
+            ["volumes: ['./public:/a']", "x-manor: {data: [./public]}"],
+        ),
+        (
+            ["network_mode: 'service:vpn', ports: ['81:81']", "  vpn: {image: x}"],
+            "move `(.*)` there",
+            ["network_mode: 'service:vpn'", "  vpn: {image: x, PRINTED: ['81:81']}"],
+        ),
         (
             ["secrets: [key]", "secrets: {key: {}}"],
             "set `(.*)`, for example",
@@ -225,6 +255,86 @@ def test_the_remedy_for_a_traefik_router(directory, refused, remedy, followed):
     keys = "expose: [80], labels: {{traefik.enable: 'true', traefik.http.routers.web.{}}}"
     compiled = follow(directory, [keys.format(refused), TRAEFIK], remedy, [keys.format(followed), TRAEFIK])
     assert "example.com" in str(compiled.role["daemons"]["web"])
+
+
+def behind_traefik(labels, keys=""):
+    """Return a project with a router for a.test. `R.`, `M.` and `S.` abbreviate the labels of its three sections."""
+    sections = {"R": "routers.web", "M": "middlewares.own", "S": "services.web"}
+    labels = re.sub(r"\b([RMS])\.", lambda match: f"traefik.http.{sections[match[1]]}.", labels)
+    rule = "" if ".rule:" in labels else "traefik.http.routers.web.rule: 'Host(`a.test`)', "
+    return [f"expose: [80], labels: {{traefik.enable: 'true', {rule}{labels}}}, {keys}", TRAEFIK]
+
+
+USES = "R.middlewares: own"
+HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
+
+
+@pytest.mark.parametrize(
+    ("refused", "remedy", "followed", "effect"),
+    [
+        ("R.entrypoints: inner", "such as `(.*)`", ["R.entrypoints: PRINTED"], "a.test"),
+        ("R.tls.options: strict", "`tls.options` may .*; remove it", [""], "a.test"),
+        ("R.colour: red", "router's `colour`; remove it", [""], "a.test"),
+        ("S.loadbalancer.server.url: 'http://b'", "service's `.*`; remove it", [""], "a.test"),
+        ("traefik.tcp.routers.a.service: a", "use `(.*)` for TCP", ["", "PRINTED: ['81:81']"], "81:81"),
+        (
+            "R.service: lost, S.loadbalancer.server.port: '81'",
+            "set `(.*)` to one that labels define",
+            ["R.PRINTED: web, S.loadbalancer.server.port: '81'"],
+            "81",
+        ),
+        (
+            "R.rule: 'Host(`a.test`) && Host(`b.test`)'",
+            "with `(.*?)`",
+            ["R.rule: 'Host(`a.test`) PRINTED Host(`b.test`)'"],
+            "b.test",
+        ),
+        (
+            "R.rule: 'Host(`a.test`) && Method(`GET`)'",
+            "and (PathPrefix) with",
+            ["R.rule: 'Host(`a.test`) && PRINTED(`/api`)'"],
+            "/api",
+        ),
+        (USES, "define it in a label", [f"{USES}, M.compress: 'true'"], "compress"),
+        (f"{USES}, M.forwardauth.address: 'http://b'", "and remove it", [""], "a.test"),
+        (f"{USES}, M.headers.allowedhosts: b", "and remove it", [""], "a.test"),
+        (
+            f"{USES}, M.basicauth.users: 'ann:{HASH}'",
+            r"write each `\$` of it as `(.*)`",
+            [f"{USES}, M.basicauth.users: 'ann:{HASH.replace('$', PRINTED)}'"],
+            "basic-auth",
+        ),
+        (
+            f"{USES}, M.ipallowlist.ipstrategy.depth: '1'",
+            "use only `(.*)`",
+            [f"{USES}, M.ipallowlist.PRINTED: 192.0.2.0/24"],
+            "192.0.2.0/24",
+        ),
+        (
+            f"{USES}, R.rule: 'Host(`a.test`) && PathPrefix(`/a`)', M.stripprefix.prefixes: /a/b",
+            "give both the same prefix",
+            [f"{USES}, R.rule: 'Host(`a.test`) && PathPrefix(`/a`)', M.stripprefix.prefixes: /a"],
+            "strip-path",
+        ),
+        (
+            f"{USES}, M.redirectregex.regex: old, M.redirectregex.replacement: new",
+            "write `(.*)` in `x-manor.routes`",
+            ["", "x-manor: {routes: [{domain: a.test, path: /old, PRINTED: 'https://a.test/new'}]}"],
+            "https://a.test/new",
+        ),
+    ],
+)
+def test_the_remedy_for_another_traefik_label(directory, refused, remedy, followed, effect):
+    compiled = follow(directory, behind_traefik(refused), remedy, behind_traefik(*followed))
+    assert effect in str(compiled.role["daemons"]["web"])
+
+
+def test_an_internal_entry_point_is_published(directory):
+    keys, _ = behind_traefik("R.entrypoints: web")
+    proxy = "  proxy: {image: traefik, ports: ['%s:81'], command: [--providers.docker, "
+    proxy += "'--entrypoints.web.address=:81']}"
+    compiled = follow(directory, [keys, proxy % 81], "publish it on port (80)", [keys, proxy % PRINTED])
+    assert "a.test" in str(compiled.role["daemons"]["web"])
 
 
 @pytest.mark.parametrize("setting", ["update: {watch: auto}", "data: [./uploads]"])

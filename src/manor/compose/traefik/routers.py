@@ -124,7 +124,9 @@ class Routers:
             return
         entry_points = [name for name in self._entry_points(router) if name in self._config.public_ports]
         if not entry_points:
-            raise Untranslatable("this router's entry point may be internal; use one on port 80 or 443, such as `web`")
+            public = next(iter(self._config.public_ports), None)
+            remedy = f"use one on port 80 or 443, such as `{public}`" if public else "publish it on port 80 or 443"
+            raise Untranslatable(f"this router's entry point may be internal; {remedy}")
         names = [static.get(f"entrypoints.{name}.http.middlewares", "") for name in entry_points]
         tls_options = {static.get(f"entrypoints.{name}.http.tls.options") for name in entry_points}
         if {options.get("tls.options"), *tls_options} - {None, "default"}:
