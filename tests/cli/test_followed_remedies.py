@@ -149,6 +149,48 @@ def test_the_option_that_replaces_compose_yaml(shop, refused, value, effect):
     assert effect in shop.output
 
 
+def test_a_suggested_command_keeps_the_cluster_and_the_compose_file(shop):
+    Path("compose.yaml").rename("stack.yaml")
+    refused = "deploy -f stack.yaml --cluster default"
+    assert shop.manor(refused) != 0
+    command = shop.printed("this directory's with `manor (.*?)`")
+    assert command.endswith(" --cluster default")
+    assert shop.manor(f"{command} --yes") == 0, shop.output
+    shop.manor(refused)
+    assert BUILDS in shop.output
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "profiles: [more], build: .",
+        "depends_on: [base], build: .",
+        "build: {context: ., additional_contexts: {base: 'service:base'}}",
+    ],
+)
+def test_the_option_that_enables_a_service(shop, keys):
+    Path("compose.yaml").write_text(f"name: shop\nservices: {{web: {{{keys}}}, base: {{build: ., profiles: [more]}}}}")
+    assert shop.manor("deploy") != 0
+    shop.manor(f"deploy {shop.printed('`(--profile)`')} more")
+    assert BUILDS in shop.output
+
+
+@pytest.mark.parametrize("name", ["'!'", "a" * 70])
+def test_the_key_that_names_the_project(shop, name):
+    Path("compose.yaml").write_text(f"name: {name}\nservices: {{web: {{build: .}}}}")
+    assert shop.manor("config -q") != 0
+    Path("compose.yaml").write_text(f"{shop.printed('; set `(.*?)`')}: shop\nservices: {{web: {{build: .}}}}")
+    assert shop.manor("config") == 0 and "name: shop" in shop.output
+
+
+def test_an_empty_file_gets_its_services(shop):
+    Path("compose.yaml").write_text("")
+    assert shop.manor("deploy -p shop") != 0
+    Path("compose.yaml").write_text(f"{shop.printed('add `(.*?)`')} {{web: {{build: .}}}}")
+    shop.manor("deploy -p shop")
+    assert BUILDS in shop.output
+
+
 def test_a_deployment_without_a_project_goes_on_after_init(shop):
     Path("compose.yaml").unlink()
     Path("Dockerfile").write_text('FROM scratch\nEXPOSE 80\nCMD ["/app"]\n')

@@ -11,6 +11,7 @@ import pytest
 import manor
 from manor import cli
 from manor.cli.runner import Command
+from manor.cli.suggestions import complete_commands
 from manor.compose.extension import ProjectExtension, ServiceExtension, VolumeExtension, schema_of
 from tests.docs.pages import DOCS
 
@@ -107,6 +108,39 @@ def test_a_wrong_suggestion_would_be_noticed(words):
 
 def test_suggested_commands_parse():
     assert [(file, words, error) for file, words in suggestions() if (error := rejection(words))] == []
+
+
+def completed(command, cluster="prod", files=(), project=None):
+    options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project)
+    return (
+        complete_commands(f"run `manor {command}` first", options).removeprefix("run `manor ").removesuffix("` first")
+    )
+
+
+def test_suggested_commands_parse_with_the_options_of_the_user():
+    commands = [(file, completed(" ".join(words), files=["a.yaml"], project="shop")) for file, words in suggestions()]
+    assert [(file, command, error) for file, command in commands if (error := rejection(command.split()))] == []
+
+
+@pytest.mark.parametrize(
+    ("suggested", "options", "printed"),
+    [
+        ("status", {"cluster": None}, "status"),
+        ("status", {"files": ["a.yaml"]}, "status --cluster prod"),
+        ("rollback -p shop", {}, "rollback -p shop --cluster prod"),
+        ("exec web ls -l", {}, "exec --cluster prod web ls -l"),
+        ("volumes remove data --node", {}, "volumes remove data --cluster prod --node"),
+        ("logs web | less", {}, "logs web --cluster prod | less"),
+        ("setup", {}, "setup --cluster prod"),
+        ("setup", {"cluster": "root@n1"}, "setup"),
+        ("doctor --cluster other", {}, "doctor --cluster other"),
+        ("down --local", {}, "down --local"),
+        ("init", {"files": ["a.yaml"]}, "init"),
+        ("deploy", {"cluster": None, "files": ["a b.yaml"], "project": "test"}, "deploy -p test --file 'a b.yaml'"),
+    ],
+)
+def test_a_suggested_command_repeats_the_cluster_and_the_files(suggested, options, printed):
+    assert completed(suggested, **options) == printed
 
 
 def has_key(schema, path):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from msgspec import Struct
 
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
+from manor.cli.suggestions import complete_commands
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
 from manor.findings import Finding, Severity, line_of, warn
@@ -92,7 +93,14 @@ class Context:
         """Progress output: live rows on a terminal, lines in a pipe, or JSON with `--json`."""
         from manor.delivery.progress import open_display
 
-        return self._cleanup.enter_context(contextlib.closing(open_display(as_json=self.options.json)))
+        display = open_display(as_json=self.options.json, reword=self.reword)
+        return self._cleanup.enter_context(contextlib.closing(display))
+
+    def reword(self, text: str) -> str:
+        """Return a message whose suggested commands repeat the user's `--cluster` and `-f`."""
+        if self.options.cluster is not None and self.options.cluster == self._parser.get_default("cluster"):
+            return text  # `setup` and `login` have a cluster without the option
+        return complete_commands(text, self.options)
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
@@ -106,14 +114,14 @@ class Context:
 
     def note(self, text: str) -> None:
         """Print a line that is no result, such as what the command waits for."""
-        print(f"{text}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
+        print(f"{self.reword(text)}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
 
     def warn(self, text: str) -> None:
-        warn(text)
+        warn(self.reword(text))
 
     def report_error(self, text: str) -> None:
         """Print a cause of the command's failure. Only those start with its name."""
-        print(f"{self._parser.prog}: {text}", file=sys.stderr)
+        print(f"{self._parser.prog}: {self.reword(text)}", file=sys.stderr)
 
     def usage_error(self, text: str) -> NoReturn:
         """Reject the command line, with exit status 2."""
@@ -164,7 +172,7 @@ class Command(Struct, frozen=True):
         except (KeyboardInterrupt, EOFError):
             advice = "; ".join(changes.describe()) or chosen.interrupted or self.interrupted
             if advice:
-                print(f"{parser.prog}: interrupted; {advice}", file=sys.stderr)
+                print(f"{parser.prog}: interrupted; {context.reword(advice)}", file=sys.stderr)
             return INTERRUPTED
         if status < 0:  # a signal has killed the program that it ran, such as ssh
             return 128 - status
@@ -235,7 +243,7 @@ def _exit_status(error: ManorError) -> int:
 def _report_failure(parser: Parser, context: Context, error: str) -> None:
     """Print what has changed and what has not, if anything has, and then the cause."""
     for line in [*(changes.describe() if changes.any_made() else ()), error]:
-        print(f"{parser.prog}: {line}", file=sys.stderr)
+        print(f"{parser.prog}: {context.reword(line)}", file=sys.stderr)
     if context.options.json and "display" in vars(context):
         context.display.say(line_of(Finding(Severity.ERROR, error)))
 

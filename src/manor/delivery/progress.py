@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from manor.config.prompt import BEFORE_QUESTION
@@ -27,10 +27,11 @@ class Display(Protocol):
         """Restore the terminal."""
 
 
-def open_display(*, as_json: bool) -> Display:
+def open_display(*, as_json: bool, reword: Callable[[str], str] = str) -> Display:
+    """Return the display for standard output. `reword` changes each message for people, and none in JSON."""
     if as_json:
         return JsonDisplay()
-    return TerminalDisplay() if sys.stdout.isatty() else LinesDisplay()
+    return TerminalDisplay(reword=reword) if sys.stdout.isatty() else LinesDisplay(reword=reword)
 
 
 def format_state(state: str, percent: int | None, error: str) -> str:
@@ -43,11 +44,12 @@ def format_state(state: str, percent: int | None, error: str) -> str:
 class LinesDisplay:
     """For pipes and logs."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, reword: Callable[[str], str] = str) -> None:
+        self._reword = reword
         self._shown: dict[str, str] = {}
 
     def say(self, text: str) -> None:
-        print(f"{text}\n", end="", flush=True)  # in one write: several threads print
+        print(f"{self._reword(text)}\n", end="", flush=True)  # in one write: several threads print
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         if percent is not None:
@@ -91,7 +93,8 @@ class JsonDisplay:
 class TerminalDisplay:
     """One line per node, redrawn on each change. After a question, new lines begin below the answer."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, reword: Callable[[str], str] = str) -> None:
+        self._reword = reword
         self._start()
 
     def _start(self) -> None:
@@ -110,7 +113,7 @@ class TerminalDisplay:
         self._is_interrupted = True
 
     def say(self, text: str) -> None:
-        self._live.console.print(text, soft_wrap=True)  # commands stay copyable
+        self._live.console.print(self._reword(text), soft_wrap=True)  # commands stay copyable
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
@@ -27,6 +29,8 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> None:
     arguments = context.options
     findings = list(_findings(arguments))
+    if not arguments.json:
+        findings = [replace(finding, remedy=context.reword(finding.remedy)) for finding in findings]
     print_findings(findings, as_json=arguments.json)
     if not arguments.json and not arguments.hosts and arguments.cluster is None:
         _mention_clusters(context)

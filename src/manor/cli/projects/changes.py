@@ -31,7 +31,12 @@ def add_allow_empty(parser: Parser) -> None:
 
 def open_session(context: Context) -> Session:
     """Return the session of a command that keeps the release. Only its results go to standard output."""
-    return Session(Connection(context.agent), LinesDisplay(), to_stderr=context.note, is_running=context.is_running)
+    return Session(
+        Connection(context.agent),
+        LinesDisplay(reword=context.reword),
+        to_stderr=context.note,
+        is_running=context.is_running,
+    )
 
 
 def apply_change(context: Context, change: Change) -> None:

@@ -57,7 +57,7 @@ def deploy_for_run(context: Context, view: ClusterView, local: Project, service:
     )
 
     with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
-        session = Session(Connection(context.agent), QuietDisplay(LinesDisplay()), context.cluster)
+        session = Session(Connection(context.agent), QuietDisplay(LinesDisplay(reword=context.reword)), context.cluster)
         project = SetupProject(load_compose(options), started)
         try:
             versions = deploy(session, project, ProjectData(session, options), options)

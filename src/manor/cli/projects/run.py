@@ -223,7 +223,7 @@ def _deliver_undeployed(context: Context, view: ClusterView, project: str, servi
         project_name=project,
     )
     with contextlib.redirect_stdout(sys.stderr):  # standard output is the container's
-        display = QuietDisplay(LinesDisplay())
+        display = QuietDisplay(LinesDisplay(reword=context.reword))
         return deliver_undeployed(context.cluster, context.agent, load_compose(options), service, display)
 
 
