@@ -96,7 +96,7 @@ def test_following_the_checklist_ends_all_warnings(site, capsys):
 def test_off_site_backups_that_are_disabled_are_warned_of(site, capsys):
     site.statuses["blog/data"] = DRILLED
     site.repository = ""
-    assert "blog/data gets no new backups; run `manor backup enable REPOSITORY`" in run_doctor(capsys)
+    assert "blog/data gets no new backups; run `manor backup enable REPOSITORY --cluster default`" in run_doctor(capsys)
 
 
 @pytest.mark.parametrize(
