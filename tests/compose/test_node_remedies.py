@@ -57,6 +57,10 @@ class Project:
         assert match, output
         return match[1]
 
+    def wait_for_a_hazard(self):
+        """A new volume counts once its node has reported it, which may be after the deployment."""
+        wait_until(lambda: "warning" in self.manor("deploy --dry-run"), "the node's report of the volume", within_s=60)
+
     def read(self, path, service="web"):
         return self.manor(f"exec {service} busybox cat {path}")
 
@@ -125,11 +129,33 @@ def mount_the_old_volume(project):
     project.manor("deploy")
     project.manor("exec web sh -c 'echo kept > /data/file'")
     project.write(f"{BUSYBOX}, volumes: ['new:/data']", VOLUMES)
-    wait_until(lambda: "warning" in project.manor("deploy --dry-run"), "the node's report of the volume", within_s=90)
+    project.wait_for_a_hazard()
     mount = project.refused("deploy --strict", "to keep the data, mount `(.*?)`")
     project.write(f"{BUSYBOX}, volumes: ['{mount}']", VOLUMES)
     project.manor("deploy --strict")
     assert project.read("/data/file") == "kept\n"
+
+
+def start_a_database_empty(project):
+    project.put("app/Dockerfile", "FROM oci:busybox\nCOPY --chmod=755 server /bin/redis-server\n")
+    project.put("app/server", "#!/bin/sh\nexec busybox sleep 9999\n")
+    keys = "build: app, stop_grace_period: 0s, volumes: ['old:/data'], command: redis-server --dir /data"
+    project.write(keys, VOLUMES)
+    project.manor("deploy")
+    project.write(f"{keys} --appendonly yes", VOLUMES)
+    project.wait_for_a_hazard()
+    option = project.refused("deploy --strict", "add `(--allow-empty .*?)`")
+    assert "1 of 1 ready" in project.manor(f"deploy --strict {option}")
+
+
+def accept_a_hazard(project):
+    project.write(f"{BUSYBOX}, volumes: ['old:/data']", VOLUMES)
+    project.manor("deploy")
+    project.write(f"{BUSYBOX}, volumes: ['new:/data']", VOLUMES)
+    project.wait_for_a_hazard()
+    refused = "deploy --strict"
+    project.manor(refused.replace(project.refused(refused, "because of (--[a-z]+); leave it out"), ""))
+    assert "/new" in project.manor("volumes --json")
 
 
 def ship_fewer_files(project):
@@ -182,6 +208,8 @@ def pull_the_newer_commit(project):
         name_the_port,
         keep_the_stored_variables,
         mount_the_old_volume,
+        start_a_database_empty,
+        accept_a_hazard,
         ship_fewer_files,
         scale_in_the_file,
         pull_the_newer_commit,

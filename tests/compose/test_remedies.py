@@ -104,6 +104,13 @@ def directory(tmp_path, monkeypatch):
             "deploy: {placement: {constraints: [PRINTED]}}",
         ),
         ("network_mode: 'service:db', scale: 2", "run one instance", "network_mode: 'service:db'"),
+        ("comand: run", "`(command)`", "PRINTED: run"),
+        ("x-manor: {domain: ['a.test:80']}", "`(domains)`", "x-manor: {PRINTED: ['a.test:80']}"),
+        (
+            "depends_on: {db: {condition: service_startd}}",
+            "`(service_started)`",
+            "depends_on: {db: {condition: PRINTED}}",
+        ),
         ("post_start: [{user: root}]", "`(command)`", "post_start: [{user: root, PRINTED: warm}]"),
         (
             "volumes: [{type: bind, target: /a}]",
@@ -294,6 +301,12 @@ HASH = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/"
             "and (PathPrefix) with",
             ["R.rule: 'Host(`a.test`) && PRINTED(`/api`)'"],
             "/api",
+        ),
+        (
+            "R.rule: 'Host(`a.test`) && PathPrefix(`/admin`)', R.service: noop@internal",
+            "write it in `x-manor.(.*)`",
+            ["", "x-manor: {PRINTED: [{domain: a.test, path: /admin, allow: [192.0.2.1]}]}"],
+            "/admin",
         ),
         (USES, "define it in a label", [f"{USES}, M.compress: 'true'"], "compress"),
         (f"{USES}, M.forwardauth.address: 'http://b'", "and remove it", [""], "a.test"),
