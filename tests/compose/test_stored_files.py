@@ -88,3 +88,18 @@ def test_an_invalid_env_file_is_not_pushed(checkout):
     (checkout.directory / ".env").write_text("A='open\n")
     with pytest.raises(ManorError, match="does not end"):
         find_local_files(checkout, "shop", Selection())
+
+
+@pytest.mark.parametrize(
+    ("line", "value"),
+    [
+        (format_assignment("TAG", "${TAG:-latest}", "env"), "${TAG:-latest}"),
+        ("TAG='$TAG'", "$TAG"),
+        ("TAG=$$TAG", "$TAG"),
+        ('TAG="${TAG:-latest}"', "shell"),
+    ],
+)
+def test_the_shell_wins_only_over_a_reference(checkout, monkeypatch, line, value):
+    monkeypatch.setenv("TAG", "shell")
+    files = StoredFiles(checkout, ProjectEnv(entries=split_file(".env", line.encode(), "env")))
+    assert files.load("shop", Selection(), Diagnostics()).variables["TAG"] == value

@@ -52,6 +52,14 @@ def format_assignment(name: str, value: str, kind: FileKind) -> str:
     return f'{name}="{value.translate(_ESCAPES)}"'
 
 
+def refers_to_itself(entry: EnvEntry) -> bool:
+    """Return whether an assignment uses the shell's value of its own variable, as `TAG=${TAG:-latest}` does."""
+    used: list[str] = []
+    line = join_file([entry]).decode(errors="replace")
+    parse_env(line, entry.file, {}, Diagnostics(), on_use=used.append)
+    return entry.name in used
+
+
 def read_values(entries: Sequence[EnvEntry], outer: dict[str, str]) -> dict[str, str]:
     """Return the variables of an env file, whose references may also be to the `outer` ones."""
     first = entries[0]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import re
 import shlex
 import stat
 import subprocess
@@ -15,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.compose.env_entries import ENV_KINDS, join_file, read_values, split_file
+from manor.compose.env_entries import ENV_KINDS, join_file, read_values, refers_to_itself, split_file
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics, FileUsage, PrivateFile, Project
 from manor.compose.parser.resolve import shown_path
@@ -117,7 +116,7 @@ class StoredFiles:
             for entry in entries or ()
             if entry.name in values
             and os.environ.get(entry.name, values[entry.name]) != values[entry.name]
-            and not re.search(rf"\$\{{?{re.escape(entry.name)}\b".encode(), entry.secret or b"")
+            and not refers_to_itself(entry)
         }
 
     def _exported_variables(self) -> set[str]:
