@@ -108,6 +108,19 @@ def test_buildah_gets_an_image_context_with_the_login_of_a_credential_helper(pro
         assert (project.image("pulled") / "bin/busybox").is_file()
 
 
+@pytest.mark.system
+@pytest.mark.slow
+def test_buildah_runs_the_triggers_of_a_built_context(project):
+    write_project(project.root)
+    project.write("app/settings", "mine")
+    base = "FROM oci:base\nONBUILD COPY settings /settings\nONBUILD RUN cat /settings > /copy"
+    contexts = f"{{ base: !Dockerfile {{ context: app, text: {json.dumps(base)} }} }}"
+    step = f"!Dockerfile {{ context: app, text: FROM base, built-contexts: {contexts} }}"
+    project.config(f"containers: {{ c: {{ setup: [{step}] }} }}")
+    project.out("_build", "--builder=buildah", "c")
+    assert (project.image("c") / "copy").read_text() == "mine"
+
+
 def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(project):
     project.write(
         "app/dockerfile", "FROM r.test/a AS base-amd64\nFROM r.test/a AS base-arm64\nFROM base-${TARGETARCH}\n"

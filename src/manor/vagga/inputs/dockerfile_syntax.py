@@ -291,6 +291,11 @@ class ParsedDockerfile:
             for one in self._stages[number].body
         ]
 
+    def triggers(self) -> list[str]:
+        """Return the target's ONBUILD instructions, as an image's config has them."""
+        own = self._stages[max(self._needed)].triggers
+        return ["\n".join([f"{one.keyword} {one.flags}{one.rest}", *one.heredocs]) for one in own]
+
     def has_stage_like(self, image: BaseImage) -> bool:
         """Return whether a context that replaces this image would, in Docker, also drop a stage's instructions."""
         return any(stage.name == short_name(image.name) and not stage.is_replaced for stage in self._stages)

@@ -429,6 +429,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         translation = Translation(parsed, configs, staged, version, mount_keys)
         rendered = parsed.render_lines(names, prologue=prologue, rewriter=translation)
         text, final_settings = split_final_settings(join_lines(rendered))
+        if triggers := parsed.triggers():
+            final_settings["OnBuild"] = triggers
         label = label_of(guest.container)
         rewrite = BuildahProgress(label, self.file, parsed, rendered).rewrite if label else None
         (job / "Dockerfile").write_text(text)
