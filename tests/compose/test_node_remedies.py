@@ -13,7 +13,6 @@ from tests.compose.deployment import Deployer
 from tests.demo.machines import machines
 from tests.demo.snapshot import installed_tree
 from tests.vagga.oci_images import busybox_layer, write_layout
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -56,10 +55,6 @@ class Project:
         match = re.search(remedy, output)
         assert match, output
         return match[1]
-
-    def wait_for_a_hazard(self):
-        """A new volume counts once its node has reported it, which may be after the deployment."""
-        wait_until(lambda: "warning" in self.manor("deploy --dry-run"), "the node's report of the volume", within_s=60)
 
     def read(self, path, service="web"):
         return self.manor(f"exec {service} busybox cat {path}")
@@ -129,7 +124,6 @@ def mount_the_old_volume(project):
     project.manor("deploy")
     project.manor("exec web sh -c 'echo kept > /data/file'")
     project.write(f"{BUSYBOX}, volumes: ['new:/data']", VOLUMES)
-    project.wait_for_a_hazard()
     mount = project.refused("deploy --strict", "to keep the data, mount `(.*?)`")
     project.write(f"{BUSYBOX}, volumes: ['{mount}']", VOLUMES)
     project.manor("deploy --strict")
@@ -143,7 +137,6 @@ def start_a_database_empty(project):
     project.write(keys, VOLUMES)
     project.manor("deploy")
     project.write(f"{keys} --appendonly yes", VOLUMES)
-    project.wait_for_a_hazard()
     option = project.refused("deploy --strict", "add `(--allow-empty .*?)`")
     assert "1 of 1 ready" in project.manor(f"deploy --strict {option}")
 
@@ -152,7 +145,6 @@ def accept_a_hazard(project):
     project.write(f"{BUSYBOX}, volumes: ['old:/data']", VOLUMES)
     project.manor("deploy")
     project.write(f"{BUSYBOX}, volumes: ['new:/data']", VOLUMES)
-    project.wait_for_a_hazard()
     refused = "deploy --strict"
     project.manor(refused.replace(project.refused(refused, "because of (--[a-z]+); leave it out"), ""))
     assert "/new" in project.manor("volumes --json")

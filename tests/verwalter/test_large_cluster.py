@@ -171,6 +171,19 @@ def test_an_image_that_arrives_while_the_others_are_listed_is_reported_without_a
     asyncio.run(arrive_during_a_listing())
 
 
+def test_only_a_first_start_makes_the_reporter_look_for_new_volumes():
+    reporter = Reporter(None, None, None, None, image_id=None, incoming=None, wake_round=None)
+
+    def looks_after(**pids):
+        reporter._images_at = 1.0
+        instances = [SimpleNamespace(name=name, pid=pid, exit_status=None) for name, pid in pids.items()]
+        reporter._notice_first_starts(SimpleNamespace(instances=instances))
+        return reporter._images_at < 0
+
+    steps = [{"db": None}, {"db": 7}, {"db": None}, {"db": 8}, {"db": 8, "web": 9}]
+    assert [looks_after(**pids) for pids in steps] == [False, True, False, False, True]
+
+
 def test_a_follower_waits_longer_for_the_leader_of_more_nodes_but_not_for_a_replaced_one(monkeypatch):
     monkeypatch.setattr("manor.verwalter.render.node_report.SEND_WITHIN_S", 0.001)
     node = SimpleNamespace(election=SimpleNamespace(leader="old"), transport=SimpleNamespace(nodes=10**9))

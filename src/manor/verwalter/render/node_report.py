@@ -238,6 +238,7 @@ class Reporter:
         self._image_id, self._incoming, self._wake_round = image_id, incoming, wake_round
         self._status: lithos.MasterStatus | None = None
         self._status_stamp: tuple[int, int, int] | None = None
+        self._started: set[str] = set()  # the instances that have run
         self._history: History = {}
         self._stored: str | None = None
         self._sandboxes: dict[str, Sandbox] = {}
@@ -304,12 +305,12 @@ class Reporter:
             await wait_at_most(self.woken, look_every_s if is_told else min(look_every_s, self._between_s))
             now, status, was_woken = time.monotonic(), self._status_stamp, self.woken.is_set()
             self.woken.clear()  # first: an image may arrive while the others are listed
+            self._look_at_status()  # before the disk, which then has the volumes of every instance in it
             if now - self._images_at >= IMAGES_EVERY_S:
                 self._images_at = now
                 await asyncio.to_thread(self._look_at_images)
                 self._check_master()
                 look_every_s = MAKE_EVERY_S if watches is not None and self._is_watched(watches) else LOOK_EVERY_S
-            self._look_at_status()
             if was_woken or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 made_at, report = now, self._report()
                 self._deployer.stop_removed_commands(report.commands or ())
@@ -479,6 +480,18 @@ class Reporter:
             log.warning("lithos.status_unreadable reason=%s", error)
         if self._status is not None:
             self._last_master = self._status.master
+            self._notice_first_starts(self._status)
+
+    def _notice_first_starts(self, status: lithos.MasterStatus) -> None:
+        """Look at the disk again if an instance has started for the first time, which may have created a volume."""
+        started = {
+            one.name
+            for one in status.instances
+            if one.name in self._started or one.pid is not None or one.exit_status is not None
+        }
+        if not started <= self._started:
+            self._images_at = float("-inf")
+        self._started = started
 
     async def _tell_leader(self, report: NodeReport, essence: bytes) -> bool:
         """Send the report if it is due and the rate limit allows it. False if it must be retried."""
