@@ -256,6 +256,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     )
     review.report(compose_checks.check_built_mounts(compiled, release))
     review.report(findings)
+    review.report(compose_checks.check_valueless_variables(project, release))
     review.report(check_dumps(release))
     review.report(check_secret_files(project, release))
     return with_lost_variables(dataclasses.replace(release, orphans=compiled.kept_orphans), project, facts)
