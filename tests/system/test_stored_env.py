@@ -19,7 +19,7 @@ name: shop
 x-manor: { env: cluster }
 services:
   web:
-    image: oci:busybox
+    build: { context: app, dockerfile_inline: "FROM oci:busybox\\nRUN busybox date +%s > /built" }
     command: httpd -f -p 8000
     init: true
     env_file: web.env
@@ -50,6 +50,8 @@ def test_the_cluster_keeps_a_projects_variables(tmp_path):
         ann.manor("setup", *cluster.names)
         (ann.directory / "compose.yaml").write_text(COMPOSE)
         write_layout(ann.directory / "busybox", [busybox_layer(), layer("bin/httpd -> busybox")], Cmd=["sh"])
+        (ann.directory / "app").mkdir()
+        (ann.directory / "app/.dockerignore").touch()
         ann.run("git init -q && git add . && git -c user.name=Ann -c user.email=ann@example.com commit -qm Start")
         (ann.directory / ".env").write_text(f"# production\nPASSWORD={PASSWORD}\nOLD=1\n")
         (ann.directory / "web.env").write_text("URL=db://${PASSWORD}@db\n")

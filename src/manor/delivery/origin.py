@@ -42,6 +42,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         variables: where those of a Compose project came from. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
         new_values: by service, the variables and secret files with a value that the release before did not have.
+        image_inputs: by name, a digest of all that an image was built from; see `assemble/kept_images.py`.
     """
 
     deployer: str
@@ -62,6 +63,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     variables: list[VariableSource] | None = None
     guarantees: str | None = None
     new_values: dict[str, list[str]] = {}
+    image_inputs: dict[str, str] = {}
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin | None:

@@ -10,6 +10,7 @@ from typing import Final, Protocol, TypeVar
 from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
+from manor.deployment.assemble.kept_images import keep_running_images
 from manor.deployment.assemble.provenance import Provenance, check_provenance, check_uncommitted, record_origin
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import deliver_releases, execute_plans
@@ -66,6 +67,7 @@ def _deploy(
         # Check the releases against the cluster as it is after the build.
         read_projects_ahead(connection, project.names)
         releases = admit_releases(connection, releases, review)
+        releases = [keep_running_images(connection, release, review, pull=options.pull) for release in releases]
         review.report(check_overrides(connection, releases))
 
         # Plan.

@@ -16,15 +16,15 @@ def undelivered_images(agent: Client | Connection, release: BuiltRelease) -> dic
     """Return the images that a live node may lack, layers first. Only vagga's names stand for the content."""
     nodes = retry(lambda: agent.get("/v1/nodes", dict[str, NodeInfo]))
     live = [node for node in nodes.values() if node.state != "dead"] or [NodeInfo()]
-    held = [_images_on(node, release.sandbox) for node in live]
+    held = [images_on(node, release.sandbox) for node in live]
     return {
         name: path
-        for name, path in {**release.layers(), **release.other_images, release.image_name: release.image}.items()
+        for name, path in (release.layers() | release.images()).items()
         if release.source_of(path).name is None or not all(name in images for images in held)
     }
 
 
-def _images_on(node: NodeInfo, sandbox: str) -> Collection[str]:
+def images_on(node: NodeInfo, sandbox: str) -> Collection[str]:
     if node.report is None or sandbox not in node.report.sandboxes:
         return ()
     return node.report.sandboxes[sandbox].images

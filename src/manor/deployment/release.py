@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self
@@ -71,6 +71,8 @@ class BuiltRelease:
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)
     # The versions that it was checked against. None stands for any.
     replaces: Sequence[str] | None = field(default=None, kw_only=True)
+    # Those of its images that no service uses; see `assemble/kept_images.py`.
+    unused_images: Collection[str] = field(default=(), kw_only=True)
 
     def with_spec(self, spec: ReleaseSpec) -> Self:
         return replace(self, spec=spec)
@@ -96,9 +98,14 @@ class BuiltRelease:
             self._sources[image] = find_source(image)
         return self._sources[image]
 
+    def images(self) -> dict[str, Path]:
+        """Return the images to deliver, by name."""
+        built = {**self.other_images, self.image_name: self.image}
+        return {name: path for name, path in built.items() if name not in self.unused_images}
+
     def layers(self) -> dict[str, Path]:
         """Return the shared layers of its images, by name."""
-        roots = (self.source_of(path).root for path in (*self.other_images.values(), self.image))
+        roots = (self.source_of(path).root for path in self.images().values())
         return {name: layer for root in roots for name, layer in shared_layers(root).items()}
 
     def root_of(self, image_name: str) -> Path | None:

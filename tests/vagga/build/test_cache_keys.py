@@ -246,3 +246,19 @@ def test_a_link_out_of_the_project_is_refused(root: Path, tmp_path_factory: pyte
     (root / "link").symlink_to(outside)
     with pytest.raises(ConfigurationError, match="leads out of the project"):
         version(root, "containers: { c: { setup: [!Copy { source: /work/link/id_rsa, path: /x }] } }")
+
+
+def test_the_unpinned_version_follows_every_input_but_the_pins(tmp_path: Path) -> None:
+    digest = f"sha256:{0:064}"
+    pin = f"[{{ reference: 'docker://r.test/a', architecture: amd64, id: '{digest}', digest: '{digest}' }}]"
+
+    def versions(pins="[]", text="FROM r.test/a"):
+        step = f"!Dockerfile {{ text: FROM b, pins: {pins}, built-contexts: {{ b: !Dockerfile {{ text: {text} }} }} }}"
+        containers = f"containers: {{ base: {{ setup: [{step}] }}, c: {{ setup: [!Container base] }} }}"
+        known = Versions(
+            load(containers.encode(), "vagga.yaml", Config, VAGGA).value.containers, ProjectFiles(tmp_path)
+        )
+        return known.version("c"), known.unpinned_version("c", known.recipe("c"))
+
+    plain, pinned, edited = versions(), versions(pins=pin), versions(text="FROM r.test/other")
+    assert pinned[0] != plain[0] and pinned[1] == plain[1] != edited[1]

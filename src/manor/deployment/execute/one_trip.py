@@ -114,7 +114,7 @@ def _image_calls(release: BuiltRelease, uploads: _Uploads, targets: Sequence[str
         if targets[1:]:
             yield push.spread_call(targets[1:])
     ids = {push.name: push.manifest.id for push, _ in uploads}
-    for name in (*release.other_images, release.image_name):  # a node reports an image only with all its layers
+    for name in release.images():  # a node reports an image only with all its layers
         query = urlencode({"ready": len(targets), "required": ids.get(name, "")})
         yield Call("GET", f"/v1/delivery/status/{quote(release.sandbox)}/{quote(name)}?{query}")
 

@@ -6,7 +6,7 @@ h0 = H(format, uids, gids)      hi = H(h(i-1), name of step i, its inputs, versi
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -64,6 +64,12 @@ class Versions:
             raise known
         return known
 
+    def unpinned_version(self, name: str, recipe: Sequence[RecipeStep]) -> str:
+        """Return a digest of a container's inputs without its pins, which only some checkouts need for one result."""
+        others = (step.needs_container for step in self._containers[name].setup)
+        needed = [self.unpinned_version(other, self.recipe(other)) for other in others if other]
+        return digest([self.begin(name), [(one.step, _without_pins(one.counts)) for one in recipe], needed])
+
     def begin(self, name: str) -> str:
         """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
         container = self._containers[name]
@@ -79,6 +85,11 @@ class Versions:
             version = digest([before, step.name, counts, other and self.version(other)])
             self._counted[key] = RecipeStep(step.name, step.title, counts, version)
         return self._counted[key]
+
+
+def _without_pins(counts: CacheInputs) -> CacheInputs:
+    built = {name: _without_pins(inputs) for name, inputs in counts.get("built", {}).items()}
+    return {**counts, "pins": None, "built": built}
 
 
 def digest(value: Any) -> str:

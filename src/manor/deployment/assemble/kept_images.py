@@ -1,0 +1,78 @@
+"""Keep the image that a service runs if this checkout has built another one from the same inputs.
+
+No build is reproducible: a `RUN` writes the time, and downloads what is newest. A checkout's cache hides that from its
+own later deployments. This does the same for a fresh clone or CI job, which would otherwise replace every service.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.client.connection import Connection
+from manor.deployment.findings import Review
+from manor.deployment.missing_images import images_on
+from manor.deployment.queries import fetch_role
+from manor.deployment.release import BuiltRelease
+from manor.deployment.state import fetch_visible_release
+from manor.findings import Finding, Severity
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.responses import NodeInfo
+
+
+class _ImageMeta(msgspec.Struct):
+    """The part of vagga's `ImageMeta` that matters here. An image from an older cache has none."""
+
+    unpinned_version: str = ""
+
+
+def keep_running_images(connection: Connection, release: BuiltRelease, review: Review, *, pull: bool) -> BuiltRelease:
+    """Return a Compose project's release with the inputs of its images, and unless `pull` with the running ones."""
+    spec = release.spec
+    if release.compose is None or release.node_build is not None or spec.origin is None:
+        return release
+    inputs = {name: digest for name, record in spec.services.items() if (digest := _digest_inputs(release, record))}
+    running = fetch_visible_release(connection, release.name, fetch_role(connection, release.name).destination)
+    known = running.origin.image_inputs if running.origin else {}
+    kept = {} if pull else dict(_find_equal(connection, release, running, inputs))
+    spec = spec.map_services(lambda name, record: kept.get(name, record))
+
+    images = {record.image for record in spec.services.values()}
+    recorded = {image: known[image] for image in images & known.keys()}
+    recorded |= {spec.services[name].image: digest for name, digest in inputs.items()}
+    assert spec.origin is not None
+    spec = replace(spec, origin=replace(spec.origin, image_inputs=recorded))
+    if kept:
+        notice = f"keeping the cluster's build of {', '.join(sorted(kept))}, whose inputs are the same"
+        review.report([Finding(Severity.NOTICE, notice, release.name, "--pull deploys a new one")])
+    return dataclasses.replace(release, spec=spec, unused_images=release.images().keys() - images)
+
+
+def _digest_inputs(release: BuiltRelease, record: ServiceRecord) -> str:
+    """Return nothing if an input is unknown, as is a base image that only the local Docker engine has."""
+    root = release.root_of(record.image)
+    if root is None or any(base.startswith("docker://") for base in record.untracked_bases or ()):
+        return ""
+    version = msgspec.json.decode((root.parent / "meta.json").read_bytes(), type=_ImageMeta).unpinned_version
+    return version and hashlib.sha256(msgspec.json.encode([version, record.image_digests])).hexdigest()[:32]
+
+
+def _find_equal(
+    connection: Connection, release: BuiltRelease, running: ReleaseSpec, inputs: dict[str, str]
+) -> Iterator[tuple[str, ServiceRecord]]:
+    """Yield the services that run another build of the same inputs, with that in their records."""
+    known = running.origin.image_inputs if running.origin else {}
+    for name in inputs.keys() & running.services.keys():
+        new, old = release.spec.services[name], running.services[name]
+        if old.image != new.image and known.get(old.image) == inputs[name] and _is_held(connection, release, old.image):
+            yield name, replace(new, image=old.image, base_image=old.base_image, seeds=old.seeds)
+
+
+def _is_held(connection: Connection, release: BuiltRelease, image: str) -> bool:
+    """Return whether a live node has an image, from which the others can get it."""
+    nodes = connection.get("/v1/nodes", dict[str, NodeInfo]).values()
+    return any(node.state == "alive" and image in images_on(node, release.sandbox) for node in nodes)
