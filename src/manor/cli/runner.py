@@ -8,9 +8,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import re
 import select
-import shlex
 import sys
 from collections.abc import Callable, Sequence
 from functools import cached_property
@@ -20,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from msgspec import Struct
 
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
+from manor.cli.suggestions import CommonOptions, complete_commands
 from manor.client import changes
 from manor.config.errors import ManorError, NotFound
 from manor.findings import Finding, Severity, line_of, warn
@@ -38,10 +37,6 @@ NO_CONNECTION: Final = 3
 NOT_AUTHORISED: Final = 5
 INTERRUPTED: Final = 130
 BROKEN_PIPE: Final = 141
-
-_QUOTED_COMMAND: Final = re.compile(r"(?<=`manor )([a-z]+)((?: [^`\n]*?)??)(?=`| [|<>&])")
-_TAKE_A_PROGRAM: Final = ("exec", "run")  # an option at the end would be the program's
-_NAME_A_CLUSTER: Final = ("setup", "login")  # their `--cluster` is their own option, and is never a host
 
 Parser = argparse.ArgumentParser
 
@@ -105,7 +100,7 @@ class Context:
         """Return a message whose suggested commands repeat the user's `--cluster` and `-f`."""
         if self.options.cluster is not None and self.options.cluster == self._parser.get_default("cluster"):
             return text  # `setup` and `login` have a cluster without the option
-        return _complete_commands(text, self.options)
+        return complete_commands(text, self.options, _common_options)
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
@@ -253,40 +248,15 @@ def _report_failure(parser: Parser, context: Context, error: str) -> None:
         context.display.say(line_of(Finding(Severity.ERROR, error)))
 
 
-def _complete_commands(text: str, options: argparse.Namespace) -> str:
-    """Return a message whose quoted commands select the same cluster and Compose files as `options`."""
-    if options.cluster is None and not options.compose_files:
-        return text
-
-    def complete(match: re.Match[str]) -> str:
-        name, rest = match.groups()
-        added = "".join(f" {shlex.quote(word)}" for word in _options_to_repeat(name, rest.split(), options))
-        # A message may end a command with an option whose value the user has to add.
-        before, dashes, after = ("", "", rest) if name in _TAKE_A_PROGRAM else rest.partition(" --")
-        return f"{name}{before}{added}{dashes}{after}"
-
-    return _QUOTED_COMMAND.sub(complete, text)
-
-
-def _options_to_repeat(name: str, words: list[str], options: argparse.Namespace) -> list[str]:
+def _common_options(name: str, words: Sequence[str]) -> CommonOptions | None:
+    """Return those that the command with this name and these arguments takes; None if there is no such command."""
     from manor import cli
 
     command = cli._load(name) if name in cli.SUBCOMMANDS else None
-    given = {word.partition("=")[0] for word in words}
-    if not isinstance(command, Command) or "--help" in given:
-        return []
-    chosen = next((one for one in command.subcommands if words[:1] == [one.name]), command)
-    missing = []
-    if options.compose_files and (command.project or chosen.project) and not given & {"-f", "--file"}:
-        if options.project_name and "-p" not in given:  # or else the files would name the project
-            missing += ["-p", options.project_name]
-        for file in options.compose_files:
-            missing += ["--file", str(file)]  # `logs -f` follows
-    if options.cluster is not None and not given & {"--cluster", "--local"}:
-        is_host = "@" in options.cluster or "." in options.cluster
-        if (command.cluster and chosen.cluster) or (name in _NAME_A_CLUSTER and not is_host):
-            missing += ["--cluster", options.cluster]
-    return missing
+    if not isinstance(command, Command):
+        return None
+    chosen = next((one for one in command.subcommands if one.name in words[:1]), command)
+    return CommonOptions(project=command.project or chosen.project, cluster=command.cluster and chosen.cluster)
 
 
 def _add_habits(parser: Parser, command: str) -> None:
