@@ -10,7 +10,8 @@ import pytest
 
 import manor
 from manor import cli
-from manor.cli.runner import Command, _complete_commands
+from manor.cli.runner import Command, _common_options
+from manor.cli.suggestions import complete_commands
 from manor.compose.extension import ProjectExtension, ServiceExtension, VolumeExtension, schema_of
 from tests.docs.pages import DOCS
 
@@ -112,7 +113,9 @@ def test_suggested_commands_parse():
 def completed(command, cluster="prod", files=(), project=None):
     options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project)
     return (
-        _complete_commands(f"run `manor {command}` first", options).removeprefix("run `manor ").removesuffix("` first")
+        complete_commands(f"run `manor {command}` first", options, _common_options)
+        .removeprefix("run `manor ")
+        .removesuffix("` first")
     )
 
 
