@@ -225,3 +225,15 @@ def test_ctrl_c_during_the_imports_prints_no_traceback():
     """
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert (result.returncode, result.stderr) == (130, "")
+
+
+@pytest.mark.parametrize(
+    ("variable", "prefers_saved", "used"),
+    [("MANOR_TOKEN", False, "shell.1"), ("MANOR_TOKEN", True, "saved.1"), ("VERWALTER_TOKEN", False, "saved.1")],
+)
+def test_only_manor_token_wins_over_the_saved_token(tmp_path, monkeypatch, variable, prefers_saved, used):
+    (tmp_path / "token").write_text("saved.1\n")
+    monkeypatch.delenv("MANOR_TOKEN", raising=False)
+    monkeypatch.setenv(variable, "shell.1")
+    cluster = Cluster("c", tmp_path, ClusterFile(), prefers_saved_token=prefers_saved)
+    assert cluster.agent(Host(login="a", name="a", address="")).token == used

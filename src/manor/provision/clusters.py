@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.client.options import read_token
+from manor.client.options import read_token, token_variable
 from manor.client.wait import QUICK_S, Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.http.client import Client, ClientError, Failover, NoConnection
@@ -78,6 +78,7 @@ class Cluster:
     name: str
     directory: Path
     file: ClusterFile
+    prefers_saved_token: bool = False  # for the commands that create that token, and check it
 
     @classmethod
     def of_host(cls, login: str) -> Cluster:
@@ -119,9 +120,10 @@ class Cluster:
 
     @property
     def token(self) -> str | None:
-        """The saved API token, or else the user's default one."""
+        """The API token: MANOR_TOKEN, or else the saved one, or else the user's default one."""
         path = self.directory / "token"
-        return path.read_text().strip() if path.exists() else read_token(None)
+        is_overridden = token_variable() == "MANOR_TOKEN" and not self.prefers_saved_token
+        return path.read_text().strip() if path.exists() and not is_overridden else read_token(None)
 
     def remote(self, host: Host | str) -> Remote:
         return Remote(host if isinstance(host, str) else host.login, shlex.split(self.file.ssh))

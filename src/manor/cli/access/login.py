@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 from manor.cli.access.token import token_name
@@ -22,7 +23,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> None:
     options = context.options
-    cluster = Cluster.open(options.cluster, create=True)
+    cluster = dataclasses.replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
     if options.token_file is not None:
         administration.log_in_with_token(cluster, options.host, read_token(options.token_file) or "")
     else:

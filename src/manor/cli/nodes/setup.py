@@ -59,7 +59,7 @@ def _arguments(parser: Parser) -> None:
 
 def _run(context: Context) -> int:
     options = context.options
-    cluster = Cluster.open(options.cluster, create=True)
+    cluster = dataclasses.replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
     if not options.remove:
         wanted = {field.name: getattr(options, field.name) for field in dataclasses.fields(SetupOptions)}
         return setup(cluster, SetupOptions(**wanted), context.display)
