@@ -186,8 +186,8 @@ def test_messages_of_ssh_are_shown_only_if_no_node_responds(tmp_path, capfd):
         read -r request; printf 'HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}'; exec cat >/dev/null""")
     hosts = tuple(Host(login=name, name=name, address="") for name in ("booting", "up"))
     assert Cluster("c", tmp_path, ClusterFile(hosts=hosts, ssh=f"sh {ssh}")).any_agent().through == "up"
-    cause = "answers: booting: tunnel to booting, port 8379: refused by peer"
-    remedy = "if a server is up, `manor setup` installs and starts manor on it"
+    cause = "cannot connect to cluster `c`: booting: tunnel to booting, port 8379: refused by peer"
+    remedy = "if SSH denies access, ask an administrator for a new login; if SSH works, `manor setup` starts manor"
     with pytest.raises(NoConnection, match=f"{cause}; {remedy}$"):
         Cluster("c", tmp_path, ClusterFile(hosts=hosts[:1], ssh=f"sh {ssh}")).any_agent()
     assert capfd.readouterr().err == ""

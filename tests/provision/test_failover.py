@@ -57,7 +57,7 @@ def test_it_recovers_after_all_nodes_were_off(cluster, tmp_path):
     agent = cluster.any_agent()
     for name in "ab":
         (tmp_path / f"{name}.off").touch()
-    with pytest.raises(NoConnection, match=r"no node of cluster `c` answers: .*No route to host"):
+    with pytest.raises(NoConnection, match=r"cannot connect to cluster `c`: .*No route to host"):
         agent.get("/v1/nodes")
     (tmp_path / "b.off").unlink()
     assert agent.get("/v1/nodes") == {"node": "b"}

@@ -182,8 +182,8 @@ class Cluster:
             if leaderless:
                 return leaderless[0]
         causes = "; ".join(failures) or "it has none"
-        remedy = "if a server is up, `manor setup` installs and starts manor on it"
-        raise NoConnection(f"no node of cluster `{self.name}` answers: {causes}; {remedy}")
+        remedy = "if SSH denies access, ask an administrator for a new login; if SSH works, `manor setup` starts manor"
+        raise NoConnection(f"cannot connect to cluster `{self.name}`: {causes}; {remedy}")
 
 
 def home() -> Path:
