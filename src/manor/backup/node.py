@@ -20,7 +20,7 @@ from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.locks import named_lock
 from manor.kernel.mounts import read_mounts
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
-from manor.model.backup_status import NodeBackups, RepositoryInUse, VolumeBackupStatus
+from manor.model.backup_status import BackupFailure, NodeBackups, RepositoryInUse, VolumeBackupStatus
 from manor.model.schedule_parts import Schedule
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.node_name import node_name
@@ -163,6 +163,10 @@ class Node:
             current = replace(backups, due=due, expected_since=expected_since, is_enabled=self.config_file.exists())
             if current != backups:
                 self._write_status(current)
+
+    def publish_env_failure(self, failure: BackupFailure | None) -> None:
+        with locked_directory(self._private()):
+            self._write_status(replace(read_backup_status(self.status_file), env_failure=failure))
 
     def _write_status(self, backups: NodeBackups) -> None:
         write_whole(self.status_file, msgspec.json.encode(backups), durable=True)

@@ -6,6 +6,7 @@ Only restic encrypts it, so the recovery key is enough to read it. Older backups
 from __future__ import annotations
 
 import hashlib
+import sys
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -15,7 +16,6 @@ import msgspec
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.node import Node
 from manor.backup.restic import Listed
-from manor.config.errors import ManorError
 from manor.kernel.files import write_all
 from manor.model.stored_env import EnvBackup, ProjectEnv
 from manor.trust.keys import ClusterKeys
@@ -34,10 +34,12 @@ class EnvUploads:
         self._uploaded: tuple[int, str] | None = None
 
     def start_if_changed(self, node: Node) -> None:
-        if (outcome := self._job.collect()) is not None and outcome.failure is not None:
-            self._uploaded = None
-            self._job.wait_for(_RETRY_S)
-            raise ManorError(f"the variables are not backed up: {outcome.failure.text}")
+        if (outcome := self._job.collect()) is not None:
+            if outcome.failure is not None:
+                self._uploaded = None
+                self._job.wait_for(_RETRY_S)
+                print(f"<3>the variables are not backed up: {outcome.failure.text}", file=sys.stderr, flush=True)
+            node.publish_env_failure(outcome.failure)
         if self._job.is_due and _env_file(node).exists():
             present = _env_file(node).stat().st_mtime_ns, node.config().repository_identity
             if present != self._uploaded:

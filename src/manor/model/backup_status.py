@@ -118,6 +118,7 @@ class NodeBackups(msgspec.Struct, frozen=True, kw_only=True):
     due: dict[str, int | None] = {}  # the volumes that this node backs up now, and the time of their next backup
     expected_since: int = 0  # by the schedule, a volume without a backup since then is late
     repository: RepositoryInUse | None = None
+    env_failure: BackupFailure | None = None  # of the last upload of what `manor env` stores
     is_enabled: bool = False  # the rest outlives `backup disable`
 
 

@@ -42,6 +42,8 @@ def describe_backup_errors(backups: NodeBackups, now: int) -> str | None:
     found = []
     if any(status.damage is not None for key, status in backups.volumes.items() if key in backups.due):
         found.append("the repository is damaged, so some backups cannot be restored")
+    if backups.is_enabled and backups.env_failure is not None:
+        found.append(f"the backup of the stored variables failed: {_describe_cause(backups.env_failure)}")
     for key, due in sorted(backups.due.items()):
         status = backups.volumes.get(key)
         if status is not None and status.failure is not None:
