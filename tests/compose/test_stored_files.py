@@ -11,6 +11,7 @@ from manor.compose.parser.loader import Selection
 from manor.compose.parser.model import Diagnostics
 from manor.compose.stored_files import Checkout, StoredFiles, find_local_files
 from manor.config.errors import ManorError
+from manor.deployment.assemble.lost_variables import find_lost_variables, record_sources
 from manor.model.stored_env import EnvEntry, ProjectEnv
 
 COMPOSE = """
@@ -103,3 +104,13 @@ def test_the_shell_wins_only_over_a_reference(checkout, monkeypatch, line, value
     monkeypatch.setenv("TAG", "shell")
     files = StoredFiles(checkout, ProjectEnv(entries=split_file(".env", line.encode(), "env")))
     assert files.load("shop", Selection(), Diagnostics()).variables["TAG"] == value
+
+
+def test_the_remedy_for_a_removed_file_says_what_gets_past_strict(checkout):
+    def load(*entries):
+        return StoredFiles(checkout, ProjectEnv(entries=list(entries))).load("shop", Selection(), Diagnostics())
+
+    running = record_sources(load(*split_file("extra.env", b"EXTRA=1", "env")))
+    (hazard,) = find_lost_variables(running, load())
+    assert hazard.endswith("deploy once without --strict; otherwise see `manor env push extra.env -p shop`")
+    assert find_lost_variables(record_sources(load()), load()) == []

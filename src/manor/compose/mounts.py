@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from manor.compose.bind_sources import BindSources
 from manor.compose.binds import EMPTY_DIRECTORY, Binds
 from manor.compose.network_mode import anchor_volume
-from manor.compose.parser.model import Data, PrivateFile, Project
+from manor.compose.parser.model import Data, PrivateFile, Project, explain_unreadable
 from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_boolean, parse_bytes
 from manor.compose.service import KeyPath, Service
@@ -213,7 +213,8 @@ class Mounts:
         elif variable in service.project.variables:
             content = os.fsencode(service.project.variables[variable])
         elif variable:
-            service.error(path, f"`{name}` comes from the variable {variable}, which is not set; set it in .env")
+            remedy = service.project.advise_setting(variable)
+            service.error(path, f"`{name}` comes from the variable {variable}, which is not set; {remedy}")
         return self._encrypted(path, name, content, use)
 
     def _read(self, path: KeyPath, file: Path) -> PrivateFile | None:
@@ -222,7 +223,8 @@ class Mounts:
                 return private
             return PrivateFile(read_at_most(file, SECRET_BYTES_MAX + 1), bool(os.stat(file).st_mode & stat.S_IXUSR))
         except OSError as error:
-            self._service.error(path, f"cannot read {shown_path(file)}: {error.strerror}; create it, or fix the path")
+            cause = explain_unreadable(error, "create it, or fix the path")
+            self._service.error(path, f"cannot read {shown_path(file)}: {cause}")
             return None
 
     def _encrypted(self, path: KeyPath, name: str, content: bytes | None, use: FileUse) -> Tagged | None:

@@ -77,6 +77,7 @@ def _hashed(service: Service, path: KeyPath, password: Any) -> str:
     elif _LOOKS_HASHED.match(password):
         return password
     elif getattr(password, "literal", False):
-        service.warn(path, "a password is in this file; write `${PASSWORD}` and set it in .env")
+        remedy = service.project.advise_setting("PASSWORD")
+        service.warn(path, f"a password is in this file; write `${{PASSWORD}}` and {remedy}")
     seed = service.target.encrypt("salt of passwords", b"-")  # random at first, and kept by later deployments
     return hash_password(str(path[-1]), os.fsencode(password), seed)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from manor.compose.env_entries import ENV_KINDS, join_file, read_values, refers_to_itself, split_file
 from manor.compose.parser.loader import Selection, load_project
-from manor.compose.parser.model import Diagnostics, FileUsage, PrivateFile, Project
+from manor.compose.parser.model import Diagnostics, FileUsage, NotStored, PrivateFile, Project
 from manor.compose.parser.resolve import shown_path
 from manor.config.errors import ManorError
 from manor.config.files import read_input
@@ -69,7 +69,7 @@ class StoredFiles:
             return PrivateFile(join_file(entries), is_executable=entries[0].kind == "executable")
         if self._checkout.is_private(path):
             push = self._push_command(self._checkout.name_of(path))
-            raise FileNotFoundError(errno.ENOENT, f"the cluster does not store it (see {push})")
+            raise NotStored(errno.ENOENT, f"the cluster does not store it (see {push})")
         return None
 
     def _push_command(self, name: str) -> str:

@@ -90,7 +90,8 @@ def check_usage(service: Service) -> None:
             service.warn(("volumes", index, "bind", "recursive"), f"`recursive` is ignored; {remedy}")
     for name, value in service.spec.variables.items():
         if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
-            service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and set it in .env")
+            remedy = service.project.advise_setting(name)
+            service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and {remedy}")
     for name, dependency in service.data.get("depends_on", {}).items():
         is_written = any(key == "restart" and isinstance(key, Located) for key in dependency)  # `links` implies it
         if is_written and dependency["restart"]:

@@ -12,6 +12,7 @@ NESTING_MAX: Final = 32
 REMEDY_LENGTH_MAX: Final = 1000
 VALUE_LENGTH_MAX: Final = 1024 * 1024  # variables that refer to each other can double in size with every line
 
+_SET_IT: Final = "set it in .env or in the environment"
 _NAME: Final = "[A-Za-z_][A-Za-z0-9_]*"
 _REFERENCE: Final = re.compile(rf"\$(?:(\$)|({_NAME})|\{{({_NAME})(\}}|:?[-+?])|\{{)")
 _BRACE: Final = re.compile("[{}]")
@@ -31,17 +32,20 @@ def interpolate(
     _depth: int = 0,
     *,
     on_use: OnUse | None = None,
+    advise: Callable[[str], str] = lambda _: _SET_IT,
 ) -> str:
     """Substitute variables. One that is unset and has no default becomes empty, and is passed to `on_unset`.
+
+    `advise` says how to set a required variable.
 
     Raises:
         ValueError: invalid syntax, or a required variable is missing.
     """
-    return _Substitution(text, variables, on_unset, on_use).between(0, len(text), _depth)
+    return _Substitution(text, variables, on_unset, on_use, advise).between(0, len(text), _depth)
 
 
-def unset_warning(name: str) -> str:
-    return f"the variable {name} is not set and is read as empty; set it in .env or in the environment"
+def unset_warning(name: str, remedy: str = _SET_IT) -> str:
+    return f"the variable {name} is not set and is read as empty; {remedy}"
 
 
 @dataclass
@@ -52,6 +56,7 @@ class _Substitution:
     variables: Mapping[str, str]
     on_unset: Callable[[str], None]
     on_use: OnUse | None
+    advise: Callable[[str], str]
 
     def between(self, offset: int, limit: int, depth: int) -> str:
         if depth > NESTING_MAX:
@@ -97,7 +102,7 @@ class _Substitution:
             return value
         operand = self.between(start, end, depth + 1)
         if operator[-1] == "?":
-            remedy = " ".join(operand[:REMEDY_LENGTH_MAX].split()) or "set it in .env or in the environment"
+            remedy = " ".join(operand[:REMEDY_LENGTH_MAX].split()) or self.advise(name)
             raise ValueError(f"the required variable {name} has no value; {remedy}")
         return operand
 

@@ -14,7 +14,16 @@ from msgspec.structs import replace
 from manor.compose.parser import schema
 from manor.compose.parser.dotenv import read_env_file
 from manor.compose.parser.merge import RESET, Override, merge
-from manor.compose.parser.model import Data, Diagnostics, FileSource, Located, Project, UserMap, from_disk
+from manor.compose.parser.model import (
+    Data,
+    Diagnostics,
+    FileSource,
+    Located,
+    Project,
+    UserMap,
+    explain_unreadable,
+    from_disk,
+)
 from manor.compose.parser.readers import Scope, is_null, read, text
 from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_environment, shown_path, variables_named
 from manor.compose.parser.stray_extensions import find_stray_extensions
@@ -165,7 +174,8 @@ def _with_dotenv(scope: Scope, files: Sequence[Path]) -> Scope:
             )  # fmt: skip
         except OSError as error:
             at = Position(shown_path(file), 1, 1)
-            scope.diagnostics.error(at, f"cannot read this env file: {error.strerror}; check its path and permissions")
+            cause = explain_unreadable(error, "check its path and permissions")
+            scope.diagnostics.error(at, f"cannot read this env file: {cause}")
         else:
             scope.usage.files.append(file)
             sources = with_source(sources, file, merged, values)

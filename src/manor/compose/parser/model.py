@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -89,6 +89,22 @@ def from_disk(_path: Path, _usage: FileUsage) -> None:
     """The default `FileSource`."""
 
 
+class NotStored(FileNotFoundError):
+    """A `FileSource` lacks a file, and one on disk would not be read. `strerror` includes the remedy."""
+
+
+def explain_unreadable(error: OSError, remedy: str) -> str:
+    """Return the cause and the remedy. The given `remedy` is that for a file on disk."""
+    return str(error.strerror) if isinstance(error, NotStored) else f"{error.strerror}; {remedy}"
+
+
+def advise_setting(name: str, source: FileSource, variables: Mapping[str, str], place: str = "in .env") -> str:
+    """Return how to give a variable a value. `place` is where, unless the cluster stores the variables."""
+    if source is not from_disk:
+        place = f"with `manor env set {name} -p {variables.get('COMPOSE_PROJECT_NAME')}`"
+    return f"set it {place}"
+
+
 class Project(msgspec.Struct, frozen=True, dict=True):
     """A project with its files merged and its variables, paths, profiles and defaults resolved."""
 
@@ -115,6 +131,9 @@ class Project(msgspec.Struct, frozen=True, dict=True):
             return None
         secrets = (Path(secret.file) for secret in self.spec.secrets.values() if secret.file)
         return self.file_source(path, "file") if path in (self.directory / ".env", *self.env_files, *secrets) else None
+
+    def advise_setting(self, name: str) -> str:
+        return advise_setting(name, self.file_source, self.variables)
 
     def is_replaced(self, path: Path) -> bool:
         """Return whether the `file_source` replaces or hides a file that the project needs."""

@@ -17,7 +17,16 @@ from msgspec.structs import replace
 
 from manor.compose.parser.interpolation import interpolate, unset_warning
 from manor.compose.parser.merge import RESET, Override
-from manor.compose.parser.model import Data, Diagnostics, FileSource, Located, UserMap, from_disk, located
+from manor.compose.parser.model import (
+    Data,
+    Diagnostics,
+    FileSource,
+    Located,
+    UserMap,
+    advise_setting,
+    from_disk,
+    located,
+)
 from manor.compose.parser.variable_usage import Reference, Sources, VariableUsage
 from manor.config.errors import Position, shortened
 from manor.config.expansion import ExpansionBudget
@@ -53,6 +62,9 @@ class Scope(msgspec.Struct, frozen=True):
         self.usage.references.add(
             Reference(name=name, sources=sources, has_value=has_value, is_needed=is_needed, at=at, service=self.service)
         )
+
+    def advise_setting(self, name: str) -> str:
+        return advise_setting(name, self.file_source, self.variables, "in .env or in the environment")
 
     def absolute(self, path: str) -> str:
         if path == "~" or path.startswith("~/"):
@@ -94,8 +106,9 @@ def text(node: Node, scope: Scope) -> Located:
     value = interpolate(
         node.text,
         scope.variables,
-        lambda name: scope.diagnostics.warn(node.at, unset_warning(name)),
+        lambda name: scope.diagnostics.warn(node.at, unset_warning(name, scope.advise_setting(name))),
         on_use=partial(scope.record_use, at=node.at),
+        advise=scope.advise_setting,
     )
     scope.budget.spend(node.at, characters=len(value), values=1 + node.text.count("$"))  # each use is recorded
     if "\0" in value:

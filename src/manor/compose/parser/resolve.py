@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from manor.compose.parser.dotenv import read_env_file
-from manor.compose.parser.model import Data, Diagnostics, Project, UserMap
+from manor.compose.parser.model import Data, Diagnostics, Project, UserMap, explain_unreadable
 from manor.compose.parser.readers import Scope
 from manor.compose.parser.variable_usage import ServiceFiles, Sources, with_source
 
@@ -58,8 +58,8 @@ def resolve_environment(service: Data, scope: Scope) -> None:
             )  # fmt: skip
         except OSError as error:
             if entry.get("required", True) or not isinstance(error, FileNotFoundError):
-                remedy = "create it, or set `required: false`"
-                scope.diagnostics.error(path.at, f"cannot read the env file {shown}: {error.strerror}; {remedy}")
+                cause = explain_unreadable(error, "create it, or set `required: false`")
+                scope.diagnostics.error(path.at, f"cannot read the env file {shown}: {cause}")
             missing.append(Path(path))
         else:
             sources = with_source(sources, Path(path), values, from_files)

@@ -7,13 +7,14 @@ had overridden. One that is removed from a file which is still read is not lost.
 from __future__ import annotations
 
 import os
+import shlex
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 from manor.compose.encryption import Encryptor
-from manor.compose.parser.model import Located, Project
+from manor.compose.parser.model import Located, Project, from_disk
 from manor.compose.parser.variable_usage import SHELL, Sources
 from manor.config.errors import visible
 from manor.delivery.origin import VariableSource
@@ -53,7 +54,7 @@ def find_lost_variables(recorded: Sequence[VariableSource], project: Project) ->
     for source in recorded:
         find = _lost_from_service_file if source.is_service_file else _lost_references
         lost[source.file].update(find(source, project))
-    return [_describe_loss(file, names) for file, names in sorted(lost.items()) if names]
+    return [_describe_loss(file, names, project) for file, names in sorted(lost.items()) if names]
 
 
 def is_outdated(recorded: Sequence[VariableSource], project: Project) -> bool:
@@ -127,8 +128,13 @@ def _is_overridden(source: VariableSource, present: Sources, project: Project) -
     return bool(present) and _relative(project, present[0]) in source.overrides
 
 
-def _describe_loss(file: str, names: Collection[str]) -> str:
-    remedy = "provide that file, or set the same values" if file else "set the same values, there or in .env"
+def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
+    if project.file_source is from_disk:
+        remedy = "provide that file, or set the same values" if file else "set the same values, there or in .env"
+    else:
+        words = f"push {shlex.quote(file)}" if file else f"set {min(names)}"
+        command = f"manor env {words} -p {project.name}"
+        remedy = f"if that is intended, deploy once without --strict; otherwise see `{command}`"
     return (
         f"the last deployment took {_listed(names)} from {visible(file) or 'the shell'}, and this one would fall back"
         f" to a default or to nothing; {remedy}"
