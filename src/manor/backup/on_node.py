@@ -75,8 +75,8 @@ def perform(node: Node, request: BackupRequest) -> Response:
         case protocol.MarkRestored(key):
             node.follow_pin(key, node.pin(key))
             node.update_status(key, restored=True)
-        case protocol.ListEnvBackups(project):
-            return Response(env_backups=list_env_backups(node, project))
+        case protocol.ListEnvBackups():
+            return Response(env_backups=list_env_backups(node))
         case protocol.ReadEnvBackup(id):
             return Response(env=read_env_backup(node, id))
         case _:

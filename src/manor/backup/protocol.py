@@ -108,7 +108,6 @@ class FindLastChange(_Request, frozen=True, tag="last-change"):
 
 class ListEnvBackups(_Request, frozen=True, tag="list-env"):
     needs = Feature.STORED_ENV
-    project: str
 
 
 class ReadEnvBackup(_Request, frozen=True, tag="read-env"):

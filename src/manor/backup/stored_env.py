@@ -61,12 +61,13 @@ def back_up_envs(node: Node) -> None:
             restic.run_unlocking([*words, f"--stdin-filename={_SNAPSHOT_FILE}"], stream=partial(_write, content))
 
 
-def list_env_backups(node: Node, project: str) -> list[EnvBackup]:
-    """Return a project's backups, oldest first. Of those that several nodes have uploaded, only the first counts."""
-    found: dict[str, EnvBackup] = {}
-    for listed in sorted(node.restic().tagged(f"{_TAG},project={project}"), key=lambda listed: listed.time):
+def list_env_backups(node: Node) -> list[EnvBackup]:
+    """Return all projects' backups, oldest first. Of those that several nodes have uploaded, only the first counts."""
+    found: dict[tuple[str, str], EnvBackup] = {}
+    for listed in sorted(node.restic().tagged(_TAG), key=lambda listed: listed.time):
         tags = listed.tag_values()
-        found.setdefault(tags["digest"], EnvBackup(id=listed.id, cluster=tags["in"], revision=int(tags["revision"])))
+        backup = EnvBackup(id=listed.id, project=tags["project"], cluster=tags["in"], revision=int(tags["revision"]))
+        found.setdefault((backup.project, tags["digest"]), backup)
     return sorted(found.values(), key=lambda backup: backup.revision)
 
 

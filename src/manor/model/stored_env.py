@@ -82,6 +82,7 @@ class EnvBackup(Struct, frozen=True, kw_only=True):
     """A project's entries in the off-site repository."""
 
     id: str
+    project: str
     cluster: str
     revision: int  # about the time of the last change
 

@@ -8,8 +8,9 @@ import os
 import re
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -29,6 +30,9 @@ from manor.compose.stored_files import (
     read_entries,
 )
 from manor.config.errors import ManorError, NotFound, visible
+from manor.deployment.assemble.shared_secrets import find_shared_secrets
+from manor.deployment.options import DeployOptions
+from manor.deployment.queries import fetch_roles
 from manor.deployment.stored_env import edit_env, fetch_env
 from manor.kernel.files import write_whole
 from manor.model.stored_env import WHOLE_FILE, EnvBackup, EnvEntry, ProjectEnv, describe_edit, edit_towards
@@ -68,8 +72,15 @@ def _files_arguments(parser: Parser, count: str = "*") -> None:
     _yes_argument(parser)
 
 
+def _push_arguments(parser: Parser) -> None:
+    _files_arguments(parser)
+    text = "store the content of this file under the name of the one FILE"
+    parser.add_argument("--from", dest="source", metavar="PATH", type=Path, help=text)
+
+
 def _restore_arguments(parser: Parser) -> None:
-    parser.add_argument("id", metavar="ID", nargs="?", default="", help="as in `manor env backups` (default: newest)")
+    text = "as in `manor env backups` (default: the newest, if all are from one cluster and it changes a value)"
+    parser.add_argument("id", metavar="ID", nargs="?", default="", help=text)
     _yes_argument(parser)
 
 
@@ -154,13 +165,16 @@ def _remove(context: Context) -> None:
 
 
 def _push(context: Context) -> None:
+    given = context.options.source
+    if given and len(context.options.names) != 1:
+        context.usage_error("--from needs exactly one FILE")
     checkout = _checkout(context)
     local = find_local_files(checkout, context.project.name, context.project.for_loader())
     env = _fetch(context)
     sources = {}
     for path, usage in local.items():
         name = checkout.name_of(path)
-        source = _local_path(context, checkout, name)
+        source = given if given and name in context.options.names else _local_path(context, checkout, name)
         if source != path or (path.exists() and (checkout.is_private(path) or name in env.files)):
             sources[name] = source, usage
         elif path.exists() and not checkout.contains(path):
@@ -170,10 +184,25 @@ def _push(context: Context) -> None:
         raise ManorError(f"{problem}; store a variable with `manor env set NAME -p {context.project.name}`")
     names = _chosen(context, sorted(sources), "this checkout's private files are")
     files = {name: read_entries(sources[name][0], name, sources[name][1]) for name in names}
+    if not given:
+        _check_shared_secrets(context, {sources[name][0]: name for name in names})
     _store(context, env, edit_towards(env, files), asks=True)
 
 
+def _check_shared_secrets(context: Context, pushed: Mapping[Path, str]) -> None:
+    """Object to another environment's files, as a deployment from disk does."""
+    selection = context.project
+    options = DeployOptions(project_name=selection.chosen_name, file=selection.files, env_file=selection.env_files)
+    deployed = [name for name, role in fetch_roles(context.connection).items() if role.destination]
+    if selection.compose and (shared := find_shared_secrets(selection.compose, options, deployed, pushed)):
+        if shared.is_hazard:
+            raise ManorError(f"nothing was stored: {shared.message}")
+        context.warn(shared.message)
+
+
 def _pull(context: Context) -> None:
+    readable = [file if file.exists() else Path(os.devnull) for file in context.project.env_files]
+    context.project = replace(context.project, env_files=readable)  # a file that is yet to be written counts as empty
     checkout = _checkout(context)
     env = _fetch(context)
     stored = StoredFiles(checkout, env)
@@ -200,7 +229,10 @@ def _pull(context: Context) -> None:
 
 
 def _backups(context: Context) -> None:
-    backups = _list_backups(context)
+    _print_backups(context, [backup for backup in _list_backups(context) if backup.project == context.project.name])
+
+
+def _print_backups(context: Context, backups: Sequence[EnvBackup]) -> None:
     rows = [(backup.id[:8], format_time(backup.revision), backup.cluster) for backup in backups]
     context.print_listing(msgspec.to_builtins(backups), ("ID", "CHANGED", "CLUSTER"), rows)
 
@@ -210,23 +242,36 @@ def _restore(context: Context) -> None:
     from manor.volume_operations.backup_nodes import call
 
     env = _fetch(context)
-    wanted = context.options.id
-    backups = [backup for backup in _list_backups(context) if backup.id.startswith(wanted)]
-    if not backups or (wanted and len(backups) > 1):
-        which = f"single backup {wanted}" if wanted else "backup"
-        project = context.project.name
-        raise NotFound(f"the variables of {project} have no {which}; see `manor env backups -p {project}`")
-    backup = backups[-1]
+    project, wanted = context.project.name, context.options.id
+    everything = _list_backups(context)
+    backups = [backup for backup in everything if backup.project == project]
+    if not backups:
+        others = ", ".join(sorted({backup.project for backup in everything})) or "none"
+        raise NotFound(visible(f"the variables of {project} have no backup; projects with backups: {others}"))
+
+    def refuse(problem: str) -> NoReturn:
+        _print_backups(context, backups)
+        raise ManorError(f"nothing was restored: {problem}; choose a backup with `manor env restore ID -p {project}`")
+
+    matching = [backup for backup in backups if backup.id.startswith(wanted)]
+    if wanted and len(matching) != 1:
+        refuse(f"{project} has no single backup {wanted}")
+    if len({backup.cluster for backup in matching}) > 1:
+        refuse("the backups come from several clusters")
+    backup = matching[-1]
     saved = call(context.cluster.remote(_login(context)), ReadEnvBackup(backup.id)).env
+    entries = edit_towards(env, {name: [] for name in env.files} | saved.files)
+    if not wanted and not any(describe_edit(env, entries)):
+        refuse("the newest backup equals the present values")
     context.note(f"backup {backup.id[:8]} has the variables as of {format_time(backup.revision)}")
-    _store(context, env, edit_towards(env, {name: [] for name in env.files} | saved.files), asks=True)
+    _store(context, env, entries, asks=True)
 
 
 def _list_backups(context: Context) -> list[EnvBackup]:
     from manor.backup.protocol import ListEnvBackups
     from manor.volume_operations.backup_nodes import call
 
-    return call(context.cluster.remote(_login(context)), ListEnvBackups(context.project.name)).env_backups
+    return call(context.cluster.remote(_login(context)), ListEnvBackups()).env_backups
 
 
 def _login(context: Context) -> str:
@@ -266,7 +311,7 @@ def _checkout(context: Context) -> Checkout:
 
 
 def _local_path(context: Context, checkout: Checkout, name: str) -> Path:
-    stand_ins = context.project.env_files
+    stand_ins = context.options.env_files
     return Path(os.path.abspath(stand_ins[0] if stand_ins and name == DOTENV else checkout.directory / name))
 
 
@@ -285,7 +330,7 @@ main = Command(
     json="print JSON instead of a table",
     subcommands=[
         Command("list", "list the files and variables, without values", _list, json="print JSON", aliases=["ls"]),
-        Command("push", "store this checkout's private files; --env-file is stored as .env", _push, _files_arguments),
+        Command("push", "store this checkout's private files; --env-file is stored as .env", _push, _push_arguments),
         Command("pull", "write the stored files here; .env goes to --env-file", _pull, _files_arguments),
         Command("set", "set a variable to what you type, or to standard input", _set, _variable_arguments),
         Command("get", "print a variable's value", _get, _variable_arguments),

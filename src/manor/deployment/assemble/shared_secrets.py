@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Container
+import shlex
+from collections.abc import Container, Mapping
 from pathlib import Path
 
 from msgspec import Struct
@@ -20,13 +21,20 @@ class SharedSecrets(Struct, frozen=True, kw_only=True):
     is_hazard: bool  # otherwise only a warning: this may be the project's only environment
 
 
-def find_shared_secrets(project: Project, options: DeployOptions, deployed: Container[str]) -> SharedSecrets | None:
-    """Describe the files that a plain `manor deploy` reads too, except those that `--env-file` names."""
+def find_shared_secrets(
+    project: Project, options: DeployOptions, deployed: Container[str], pushed: Mapping[Path, str] | None = None
+) -> SharedSecrets | None:
+    """Describe the files that a plain `manor deploy` reads too, except those that `--env-file` names.
+
+    For `manor env push`, only the `pushed` files count. It maps them to their stored names.
+    """
     if not (options.project_name or options.env_file or options.file or os.environ.get("COMPOSE_PROJECT_NAME")):
         return None
     dotenv = project.directory / ".env"
     named = {Path(os.path.abspath(file)) for file in options.env_file or ()}
     unnamed = _secret_files(project) - named
+    if pushed is not None:
+        unnamed &= pushed.keys()
     if not unnamed:
         return None
     default = _load_default(project, options)
@@ -42,7 +50,10 @@ def find_shared_secrets(project: Project, options: DeployOptions, deployed: Cont
 
     files = sorted(shown_path(file) for file in shared)
     owner = f"`{default.name}`" if default and is_copy else "a plain `manor deploy`"
-    if dotenv in shared and not named:
+    if pushed is not None:
+        push = f"manor env push {shlex.quote(pushed[min(shared)])} -p {project.name} --from PATH"
+        remedy = f"Store its own version of each file, as with `{push}`; to share a file, give that file as PATH"
+    elif dotenv in shared and not named:
         remedy = "Pass --env-file with a file of its own, or with .env to share that"
     else:
         remedy = (

@@ -18,10 +18,13 @@ def load_with_stored_env(connection: Connection, source: ComposeSource, review: 
     """Return the project as every clone of it sees it, and report what is left unused. Raises ManorError."""
     name, options = source.name, source.options
     push = f"manor env push -p {name}"
-    if options.env_file:
-        remedy = f"leave it out, after storing it with `{push} --env-file {options.env_file[0]}`"
-        raise DeployFailed(f"{name} takes its variables from the cluster, not from --env-file; {remedy}")
     env = fetch_env(connection, name)
+    if options.env_file:
+        if env.live:  # a push would replace them, and the file may be another environment's
+            remedy = "leave it out, and if the file is for another environment, select that with -p"
+        else:
+            remedy = f"leave it out, after storing it with `{push} --env-file {options.env_file[0]}`"
+        raise DeployFailed(f"{name} takes its variables from the cluster, not from --env-file; {remedy}")
     if not env.live:
         remedy = f"store this directory's with `{push}`, or after a loss run `manor env restore -p {name}`"
         raise DeployFailed(f"the cluster has no files or variables for {name}; {remedy}")

@@ -1,0 +1,104 @@
+"""Which values `manor env` stores, writes and restores."""
+
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from manor.backup.protocol import Response
+from manor.cli.access import env
+from manor.compose.env_entries import join_file, split_file
+from manor.model.stored_env import EnvBackup, ProjectEnv
+from tests.cli.test_followed_remedies import BUILDS, COMPOSE, Shop
+
+
+@pytest.fixture
+def shop(tmp_path, monkeypatch, capsys):
+    """A project whose files are stored."""
+    shop = Shop(tmp_path, monkeypatch, capsys)
+    assert shop.manor("env push --yes") == 0, shop.output
+    return shop
+
+
+def stored(shop, project):
+    return {name: join_file(entries).decode().strip() for name, entries in shop.stored(project).files.items()}
+
+
+def back_up(shop, clusters):
+    """Give each cluster a backup, with the ids b0, b1 and so on. Each has its id as the value of FROM."""
+    backups = [EnvBackup(id=f"b{n}", project="shop", cluster=name, revision=n) for n, name in enumerate(clusters)]
+
+    def call(_remote, request):
+        entries = split_file(".env", f"FROM={getattr(request, 'id', '')}".encode(), "env")
+        return Response(env_backups=backups, env=ProjectEnv(entries=entries))
+
+    shop.monkeypatch.setattr("manor.volume_operations.backup_nodes.call", call)
+
+
+def test_a_restore_does_not_choose_between_clusters(shop):
+    back_up(shop, ["old", "new"])
+    before = stored(shop, "shop")
+    assert shop.manor("env restore --yes") == 1
+    assert stored(shop, "shop") == before and "b0" in shop.output and "b1" in shop.output
+    assert shop.manor(shop.printed("with `manor (.*?)`").replace("ID", "b0") + " --yes") == 0
+    assert stored(shop, "shop") == {".env": "FROM=b0"}
+
+
+def test_a_restore_without_an_id_has_to_change_something(shop):
+    back_up(shop, ["old", "old"])
+    assert shop.manor("env restore --yes") == 0
+    assert stored(shop, "shop") == {".env": "FROM=b1"}
+    assert shop.manor("env restore --yes") == 1 and "b0" in shop.output
+    assert shop.manor("env restore b1 --yes") == 0
+
+
+def test_a_project_without_backups_is_told_which_have_some(shop):
+    back_up(shop, ["old"])
+    assert shop.manor("env restore -p staging") == 1
+    assert shop.output.endswith("projects with backups: shop")
+
+
+def test_staging_gets_productions_files_only_on_purpose(shop, monkeypatch):
+    monkeypatch.setattr(env, "fetch_roles", lambda _: {"shop": SimpleNamespace(destination="v1")})
+    assert shop.manor("env push --yes -p staging --env-file other.env") == 1
+    assert "`staging` would get the same secrets as `shop`, from key.txt, web.env" in shop.output
+    assert stored(shop, "staging") == {}
+    Path("own.key").write_text("own")
+    assert shop.manor(shop.printed("with `manor (.*?)`").replace("PATH", "own.key") + " --yes") == 0, shop.output
+    assert shop.manor("env push --yes -p staging web.env --from web.env") == 0, shop.output
+    assert shop.manor("env push --yes -p staging --env-file other.env .env") == 0, shop.output
+    assert stored(shop, "staging") == {".env": "FROM=other.env", "key.txt": "own", "web.env": "FROM=web.env"}
+    shop.manor("deploy -p staging")
+    assert BUILDS in shop.output
+
+
+def test_sharing_with_a_project_that_is_not_deployed_is_a_warning(shop):
+    assert shop.manor("env push --yes -p staging web.env") == 0
+    assert "would get the same secrets as `shop`, from web.env" in shop.output
+
+
+def test_a_forgotten_project_is_not_advised_to_replace_its_values(shop):
+    assert shop.manor("deploy --env-file other.env") == 1
+    assert "select that with -p" in shop.output and "push" not in shop.output
+
+
+@pytest.mark.parametrize("option", ["", "-p shop"])
+def test_pull_creates_the_env_file(shop, option):
+    assert shop.manor(f"env pull {option} --env-file new.env .env") == 0, shop.output
+    assert Path("new.env").read_text() == "FROM=.env\n"
+
+
+@pytest.mark.parametrize("reference", ["${NEW}", "${NEW:?}"])
+def test_a_missing_variable_is_set_in_the_cluster(shop, reference):
+    Path("compose.yaml").write_text(COMPOSE.replace("build: .", f"build: ., command: [serve, '{reference}']"))
+    shop.manor("deploy")
+    assert shop.manor(shop.printed("set it with `manor (.*?)`")) == 0
+    shop.manor("deploy")
+    assert BUILDS in shop.output and "set it" not in shop.output
+
+
+@pytest.mark.parametrize("file", ["web.env", "key.txt"])
+def test_a_missing_file_is_stored_and_not_created(shop, file):
+    assert shop.manor(f"env remove {file} --yes") == 0
+    assert shop.manor("deploy") != 0
+    assert f"(see `manor env push {file} -p shop`)" in shop.output and "create it" not in shop.output
