@@ -112,11 +112,8 @@ def test_suggested_commands_parse():
 
 def completed(command, cluster="prod", files=(), project=None):
     options = argparse.Namespace(cluster=cluster, compose_files=files, project_name=project)
-    return (
-        complete_commands(f"run `manor {command}` first", options, _common_options)
-        .removeprefix("run `manor ")
-        .removesuffix("` first")
-    )
+    text = complete_commands(f"run `manor {command}` first", options, _common_options)
+    return text.removeprefix("run `manor ").removesuffix("` first")
 
 
 def test_suggested_commands_parse_with_the_options_of_the_user():

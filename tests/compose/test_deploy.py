@@ -226,6 +226,7 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
 
     shutil.rmtree(project)
     project = checkout(tmp_path / "ci")  # no build cache, and none of the ciphertexts
+    (project / ".vagga").mkdir()  # the cache that the native files below use too
     (project / "app/page").write_text("second")
     (project / "ci.env").write_text(f"PASSWORD='{PASSWORD}'\n")
     assert "because of --strict" in manor("deploy", "--strict", "--env-file", "ci.env", status=1)
