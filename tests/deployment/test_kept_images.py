@@ -20,7 +20,7 @@ def build(directory, version, inputs, **fields):
     """Return a release whose images are named after `version`."""
     (directory / version).mkdir()
     release = unbuilt_release(directory / version, COMPOSE, version)
-    (directory / version / "meta.json").write_text(json.dumps({"unpinned_version": inputs}))
+    (directory / version / "meta.json").write_text(json.dumps({"source_digest": inputs}))
     return release.with_spec(release.spec.map_services(lambda _, record: replace(record, **fields)))
 
 

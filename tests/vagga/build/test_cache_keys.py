@@ -13,6 +13,7 @@ from manor.config.dialect import VAGGA
 from manor.config.loader import load
 from manor.vagga.build.cache_keys import Versions
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
+from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.inputs import file_digests
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.inputs.python_project import expanded_lines
@@ -248,17 +249,31 @@ def test_a_link_out_of_the_project_is_refused(root: Path, tmp_path_factory: pyte
         version(root, "containers: { c: { setup: [!Copy { source: /work/link/id_rsa, path: /x }] } }")
 
 
-def test_the_unpinned_version_follows_every_input_but_the_pins(tmp_path: Path) -> None:
-    digest = f"sha256:{0:064}"
-    pin = f"[{{ reference: 'docker://r.test/a', architecture: amd64, id: '{digest}', digest: '{digest}' }}]"
+DIGEST = f"sha256:{0:064}"
+PINS = f"[{{ reference: 'docker://r.test/a', architecture: amd64, id: '{DIGEST}', digest: '{DIGEST}' }}]"
 
-    def versions(pins="[]", text="FROM r.test/a"):
-        step = f"!Dockerfile {{ text: FROM b, pins: {pins}, built-contexts: {{ b: !Dockerfile {{ text: {text} }} }} }}"
+
+@pytest.mark.parametrize(
+    ("change", "tools", "is_equal"),
+    [
+        ({"pins": PINS}, {}, True),
+        ({"edited": "unread"}, {}, True),
+        ({"edited": "unread"}, {"image-triggers": {}}, False),
+        ({"edited": "own"}, {}, False),
+        ({"edited": "of-base"}, {}, False),
+    ],
+)
+def test_the_digest_of_the_sources_ignores_what_only_a_checkout_has(tmp_path: Path, change, tools, is_equal) -> None:
+    def digests(pins="[]", edited=""):
+        for name in ("unread", "own", "of-base"):
+            (tmp_path / name).write_text("edited" if name == edited else "")
+        base = '!Dockerfile { text: "FROM r.test/a\\nCOPY of-base /" }'
+        step = f'!Dockerfile {{ text: "FROM b\\nCOPY own /", pins: {pins}, built-contexts: {{ b: {base} }} }}'
         containers = f"containers: {{ base: {{ setup: [{step}] }}, c: {{ setup: [!Container base] }} }}"
-        known = Versions(
-            load(containers.encode(), "vagga.yaml", Config, VAGGA).value.containers, ProjectFiles(tmp_path)
-        )
-        return known.version("c"), known.unpinned_version("c", known.recipe("c"))
+        config = load(containers.encode(), "vagga.yaml", Config, VAGGA).value
+        versions = Versions(config.containers, ProjectFiles(tmp_path))
+        return versions.version("c"), versions.source_digest("c", versions.recipe("c"), BuildState(tools=tools))
 
-    plain, pinned, edited = versions(), versions(pins=pin), versions(text="FROM r.test/other")
-    assert pinned[0] != plain[0] and pinned[1] == plain[1] != edited[1]
+    before, after = digests(), digests(**change)
+    assert before[0] != after[0]
+    assert (before[1] == after[1]) == is_equal

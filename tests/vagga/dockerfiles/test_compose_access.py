@@ -120,6 +120,14 @@ def test_buildah_runs_the_triggers_of_a_built_context(project):
     project.out("_build", "--builder=buildah", "c")
     assert (project.image("c") / "copy").read_text() == "mine"
 
+    def source_digest():
+        return json.loads((project.image("c").resolve().parent / "meta.json").read_bytes())["source_digest"]
+
+    before = source_digest()
+    project.write("app/settings", "edited")
+    project.out("_build", "--builder=buildah", "c")
+    assert source_digest() != before
+
 
 def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(project):
     project.write(

@@ -29,7 +29,7 @@ from manor.vagga.inputs.registry_logins import registry_of
 WRITTEN_LATELY_S: Final = 3600
 # All that a deployment reads of a built image, relative to its directory.
 IMAGE_FILES: Final = (
-    "files", "uid_map", "gid_map", PULLED_FILE,
+    "files", "meta.json", "uid_map", "gid_map", PULLED_FILE,
     *(f"root/config/{name}.yaml" for name in ("service", "image", "before-deploy", "before-deploy-image")),
     f"root/{LAYER_FILE}",
 )  # fmt: skip

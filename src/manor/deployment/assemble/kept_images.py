@@ -27,13 +27,13 @@ from manor.model.responses import NodeInfo
 class _ImageMeta(msgspec.Struct):
     """The part of vagga's `ImageMeta` that matters here. An image from an older cache has none."""
 
-    unpinned_version: str = ""
+    source_digest: str = ""
 
 
 def keep_running_images(connection: Connection, release: BuiltRelease, review: Review, *, pull: bool) -> BuiltRelease:
     """Return a Compose project's release with the inputs of its images, and unless `pull` with the running ones."""
     spec = release.spec
-    if release.compose is None or release.node_build is not None or spec.origin is None:
+    if release.compose is None or spec.origin is None:
         return release
     inputs = {name: digest for name, record in spec.services.items() if (digest := _digest_inputs(release, record))}
     running = fetch_visible_release(connection, release.name, fetch_role(connection, release.name).destination)
@@ -57,8 +57,11 @@ def _digest_inputs(release: BuiltRelease, record: ServiceRecord) -> str:
     root = release.root_of(record.image)
     if root is None or any(base.startswith("docker://") for base in record.untracked_bases or ()):
         return ""
-    version = msgspec.json.decode((root.parent / "meta.json").read_bytes(), type=_ImageMeta).unpinned_version
-    return version and hashlib.sha256(msgspec.json.encode([version, record.image_digests])).hexdigest()[:32]
+    try:
+        sources = msgspec.json.decode((root.parent / "meta.json").read_bytes(), type=_ImageMeta).source_digest
+    except FileNotFoundError:  # an older node has built it
+        return ""
+    return sources and hashlib.sha256(msgspec.json.encode([sources, record.image_digests])).hexdigest()[:32]
 
 
 def _find_equal(

@@ -378,7 +378,8 @@ class Builder:
             made_from=done.made_from, ids=order.ids,
             layers=[layer.directory.name for layer in done.layers], epoch=done.state.epoch_or_default,
             started_at=self._began, seconds=time.time() - self._began, size=merged.size, files=len(merged.entries),
-            state=done.state, below=below, unpinned_version=self._versions.unpinned_version(order.name, done.recipe),
+            state=done.state, below=below,
+            source_digest=self._versions.source_digest(order.name, done.recipe, done.state),
         )  # fmt: skip
         write_description(place, meta, text)
         write_json(place / "recipe.json", list(map(_redacted, done.recipe)))

@@ -13,6 +13,7 @@ import msgspec
 
 from manor.vagga.errors import UnknownVersion
 from manor.vagga.id_ranges import parse_ranges
+from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.shared_layers import LAYERED_FORMAT
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.project.config import Container
@@ -64,11 +65,15 @@ class Versions:
             raise known
         return known
 
-    def unpinned_version(self, name: str, recipe: Sequence[RecipeStep]) -> str:
-        """Return a digest of a container's inputs without its pins, which only some checkouts need for one result."""
-        others = (step.needs_container for step in self._containers[name].setup)
-        needed = [self.unpinned_version(other, self.recipe(other)) for other in others if other]
-        return digest([self.begin(name), [(one.step, _without_pins(one.counts)) for one in recipe], needed])
+    def source_digest(self, name: str, recipe: Sequence[RecipeStep], result: BuildState) -> str:
+        """Return a digest of what a container was built from, which unlike its version is the same in any checkout."""
+        steps = self._containers[name].setup
+        sources = [
+            [step.name, step.sources(self.files, one.counts, result)] for step, one in zip(steps, recipe, strict=True)
+        ]
+        needed = filter(None, (step.needs_container for step in steps))
+        others = [self.source_digest(other, self.recipe(other), result) for other in needed]
+        return digest([self.begin(name), sources, others])
 
     def begin(self, name: str) -> str:
         """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
@@ -85,11 +90,6 @@ class Versions:
             version = digest([before, step.name, counts, other and self.version(other)])
             self._counted[key] = RecipeStep(step.name, step.title, counts, version)
         return self._counted[key]
-
-
-def _without_pins(counts: CacheInputs) -> CacheInputs:
-    built = {name: _without_pins(inputs) for name, inputs in counts.get("built", {}).items()}
-    return {**counts, "pins": None, "built": built}
 
 
 def digest(value: Any) -> str:

@@ -56,7 +56,7 @@ class ImageMeta(msgspec.Struct, frozen=True, kw_only=True):
     files: int
     state: BuildState
     below: tuple[str, ...] = ()  # the shared layers that have the rest of its files
-    unpinned_version: str = ""  # see `Versions`
+    source_digest: str = ""  # see `Versions`
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,7 @@ from manor.vagga.steps.copy_plan import NotPlannable
 from manor.vagga.steps.dockerfile_context import (
     context_fields,
     copy_context,
+    only_read,
     require_same_inputs,
     restore_modes,
     select_context,
@@ -98,6 +99,7 @@ if TYPE_CHECKING:
 
 IMAGE_CONTEXT: Final = "docker-image://"
 DOWNLOADS: Final = "image-downloads"  # in `BuildState.tools`, if the build was seen to have a download, as by ONBUILD
+_TRIGGERS: Final = "image-triggers"  # there too, if a base image may have an ONBUILD, which can read any file
 HEREDOCS_SINCE: Final = (1, 33)
 RESULT: Final = "containers-storage:localhost/result"
 # buildah leaves the archive of each layer that it commits in COMMITTED. Those of the result are moved into the kept
@@ -189,6 +191,15 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             **{f"context {name}": context_fields(files, found, sample) for name, found in others.items()},
         }
 
+    def sources(self, files: ProjectFiles, counts: CacheInputs, result: BuildState) -> CacheInputs:
+        """Leave out the files that it does not read, too, such as `.git`."""
+        parsed = self._parse(files)
+        sources = super().sources(files, counts, result)
+        if _TRIGGERS not in result.tools:
+            sources = only_read(sources, ContextReads(parsed, self._select_context(files, parsed)))
+        bases = {image.name: step for image, step in self._built(parsed).items()}
+        return sources | {"built": {name: bases[name].sources(files, counts["built"][name], result) for name in bases}}
+
     def may_be_outdated(self, files: ProjectFiles, result: BuildState) -> bool:
         parsed = self._parse(files)
         if DOWNLOADS in result.tools or parsed.may_download:
@@ -240,8 +251,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
 
         def finish(root: BuildRoot) -> None:
             self._record(read_layout(image, self.architecture).config, root)
-            if DOWNLOADS in guest.state.tools:
-                root.state.tools[DOWNLOADS] = {}
+            root.state.tools |= {name: {} for name in (DOWNLOADS, _TRIGGERS) if name in guest.state.tools}
 
         return parts, finish
 
@@ -274,6 +284,8 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         guest.pulled += msgspec.convert(fetched["pulled"], list[PulledImage])
         if fetched["downloads"]:
             guest.state.tools[DOWNLOADS] = {}
+        if fetched["triggers"]:
+            guest.state.tools[_TRIGGERS] = {}
         return Path(fetched["image"])
 
     def _run_docker(self, fetcher: Fetcher, files: ProjectFiles, owner: str) -> dict[str, Any]:
@@ -302,6 +314,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
         pulled = msgspec.to_builtins([*pins.values()])
         built = self._built(parsed)
         downloads = False
+        triggers = self._may_run_triggers(fetcher, parsed, pins)
         uses_tags = bool(built) and not docker_engine.reads_layouts()
         for number, (image, step) in enumerate(built.items()):
             base = step._run_docker(fetcher, files, f"{owner} {image.name}")
@@ -313,6 +326,7 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             options.append(f"--build-context={short_name(image.name)}={source}")
             pulled += base["pulled"]
             downloads |= base["downloads"]
+            triggers |= base["triggers"] or bool(step._parse(files).triggers())
         if fetcher.refresh_before > 0 and uses_tags:  # `--pull` would look for those tags in a registry
             unpinned = [image for image in self._pulled(parsed) if image.name not in pins]
             for reference, architecture in map(self._source, unpinned):
@@ -341,8 +355,14 @@ class Dockerfile(Step, frozen=True, kw_only=True):
                 else:
                     build = docker_engine.tagged_build(options, masked, job / "image", layout, added.append, rewrite)
                     tag = fetcher.held.enter_context(build)
-        result = {"image": str(job / "image"), "inputs": str(job / "inputs.json")}
+        result = {"image": str(job / "image"), "inputs": str(job / "inputs.json"), "triggers": triggers}
         return {**result, "pulled": pulled, "tag": tag, "downloads": downloads or may_download(added)}
+
+    def _may_run_triggers(self, fetcher: Fetcher, parsed: ParsedDockerfile, pins: Mapping[str, PulledImage]) -> bool:
+        """Return False only if the images that Docker pulls for this build are known to have no ONBUILD."""
+        from manor.vagga.inputs.registry_tags import may_have_triggers
+
+        return any(may_have_triggers(fetcher, *self._source(one), pins.get(one.name)) for one in self._pulled(parsed))
 
     def _rebuild_with_docker(self, fetcher: Fetcher, owner: str) -> contextlib.AbstractContextManager[bool]:
         """Return a context for the build, which yields whether the selected builder has yet to act on `rebuild`."""
@@ -422,15 +442,17 @@ class Dockerfile(Step, frozen=True, kw_only=True):
             image: read_layout(place, image.architecture or self.architecture).config for image, place in bases.items()
         }
         staged = StagedContext(job / "project" / context[0].place, job.resolve() / "staged")
-        if any(may_download(read_triggers(place)) for place in linked.glob("[0-9]*")):
+        if triggers := [one for place in linked.glob("[0-9]*") for one in read_triggers(place)]:
+            guest.state.tools[_TRIGGERS] = {}
+        if may_download(triggers):
             guest.state.tools[DOWNLOADS] = {}
         downloads = parsed.may_download or DOWNLOADS in guest.state.tools
         mount_keys = MountKeys(counted, context, _image_dependencies(names, linked), downloads)
         translation = Translation(parsed, configs, staged, version, mount_keys)
         rendered = parsed.render_lines(names, prologue=prologue, rewriter=translation)
         text, final_settings = split_final_settings(join_lines(rendered))
-        if triggers := parsed.triggers():
-            final_settings["OnBuild"] = triggers
+        if parsed.triggers():
+            final_settings["OnBuild"] = parsed.triggers()
         label = label_of(guest.container)
         rewrite = BuildahProgress(label, self.file, parsed, rendered).rewrite if label else None
         (job / "Dockerfile").write_text(text)
@@ -582,11 +604,8 @@ class _Head(Dockerfile, frozen=True, kw_only=True):
         if not self._uses_docker(fetcher, files):
             bases = self._fetch_bases(fetcher, files)
             return None if any(has_triggers(Path(place)) for *_, place in bases) else bases
-        from manor.vagga.inputs.registry_tags import may_have_triggers
-
         parsed = self._parse(files)
-        pins = self._docker_pins(fetcher, parsed)
-        if any(may_have_triggers(fetcher, *self._source(image), pins.get(image.name)) for image in parsed.images):
+        if self._may_run_triggers(fetcher, parsed, self._docker_pins(fetcher, parsed)):
             return None
         return self._run_docker(fetcher, files, fetcher.container)
 

@@ -74,8 +74,8 @@ def restore_modes(context: list[SelectedFile], sample: int, copy: Path) -> None:
 
 def require_same_inputs(counted: Mapping[str, Any], inputs: Mapping[str, Any], reads: ContextReads) -> None:
     """Raise InputChanged unless a build's `inputs` match its cache key, as far as it reads them."""
-    before = _only_read(counted, reads)
-    after = _only_read(inputs, reads)
+    before = only_read(counted, reads)
+    after = only_read(inputs, reads)
     if changed := set(map(tuple, before["files"])) ^ set(map(tuple, after["files"])):
         path = min(entry[0] for entry in changed)
         raise InputChanged(f"`{path}` keeps changing during the build; add it to .dockerignore, or wait for it")
@@ -83,6 +83,6 @@ def require_same_inputs(counted: Mapping[str, Any], inputs: Mapping[str, Any], r
         raise InputChanged("the step's inputs keep changing during the build; run it again when they are stable")
 
 
-def _only_read(inputs: Mapping[str, Any], reads: ContextReads) -> dict[str, Any]:
-    """The builds of `built_contexts` are checked by themselves."""
+def only_read(inputs: Mapping[str, Any], reads: ContextReads) -> dict[str, Any]:
+    """Return a build's inputs without the files that it does not read, and without those of `built_contexts`."""
     return {**inputs, "built": None, "files": [entry for entry in inputs["files"] if entry[0] in reads]}

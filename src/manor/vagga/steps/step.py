@@ -63,6 +63,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         """Return everything that affects the result, as plain data. Raises UnknownVersion for a missing file."""
         return {name: msgspec.to_builtins(getattr(self, name)) for name in self.__struct_fields__}
 
+    def sources(self, files: ProjectFiles, counts: CacheInputs, result: BuildState) -> CacheInputs:
+        """Return those of its `counts` that another checkout shares. Only some need pins to get the same images."""
+        return {name: value for name, value in counts.items() if name != "pins"}
+
     def may_be_outdated(self, files: ProjectFiles, result: BuildState) -> bool:
         """Return whether a cached result depends on more than `counts`, so that each build runs the step again."""
         return False
