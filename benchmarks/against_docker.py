@@ -216,7 +216,7 @@ def run(size: Size, parts: Collection[str] = ()) -> Iterable[Row]:
                     yield _engine_row(project, engine(), "classic", runs, at_most=0.9)
                     yield _engine_row(project, engine(), "containerd", runs, at_most=0.9)
         if "variants" in parts:
-            yield from _variant_rows(sides, home, size, runs)
+            yield from _variant_rows(sides, home, engine, size, runs)
         if "large" in parts:
             yield from _large_rows(sides, home, engine, size, runs)
         if "staged" in parts:
@@ -413,9 +413,13 @@ def _with_latency(cluster: Cluster) -> Iterator[None]:
     file.write_text(before)
 
 
-def _variant_rows(sides: tuple[Manor, Docker], home: Path, size: Size, runs: int) -> Iterator[Row]:
+def _variant_rows(
+    sides: tuple[Manor, Docker], home: Path, engine: Callable[[], Docker], size: Size, runs: int
+) -> Iterator[Row]:
     with _deployed(sides, home, WITH_RUN) as project:
         yield _change_row("one line, with a `RUN` after the `COPY`", project, runs, at_most=1.15)
+        if size is Size.FULL:
+            yield _engine_row(project, engine(), "classic", runs, at_most=1.15)
     with _deployed(sides, home, MANY_FILES if size is Size.FULL else replace(MANY_FILES, source_files=200)) as project:
         yield _change_row(f"one of {project.shape.source_files:,} files", project, runs, at_most=0.6)
     shape = replace(SMALL, name="rootless")
