@@ -277,3 +277,19 @@ def test_the_digest_of_the_sources_ignores_what_only_a_checkout_has(tmp_path: Pa
     before, after = digests(), digests(**change)
     assert before[0] != after[0]
     assert (before[1] == after[1]) == is_equal
+
+
+@pytest.mark.parametrize(
+    ("instruction", "tools", "has_digest"),
+    [
+        ("ADD https://r.test/file /", {}, False),
+        ("ADD git@r.test:repository.git /", {}, False),
+        ("USER app", {"image-downloads": {}}, False),
+        (f"ADD --checksum={DIGEST} https://r.test/file /", {}, True),
+    ],
+)
+def test_a_download_that_may_change_leaves_the_sources_unknown(tmp_path: Path, instruction, tools, has_digest) -> None:
+    step = f'!Dockerfile {{ text: "FROM scratch\\n{instruction}" }}'
+    containers = f"containers: {{ base: {{ setup: [{step}] }}, c: {{ setup: [!Container base] }} }}"
+    versions = Versions(load(containers.encode(), "vagga.yaml", Config, VAGGA).value.containers, ProjectFiles(tmp_path))
+    assert bool(versions.source_digest("c", versions.recipe("c"), BuildState(tools=tools))) == has_digest

@@ -246,8 +246,9 @@ def _restore(context: Context) -> None:
     everything = _list_backups(context)
     backups = [backup for backup in everything if backup.project == project]
     if not backups:
-        others = ", ".join(sorted({backup.project for backup in everything})) or "none"
-        raise NotFound(visible(f"the variables of {project} have no backup; projects with backups: {others}"))
+        others = ", ".join(sorted({backup.project for backup in everything}))
+        hint = f"projects with backups: {others}" if others else "check the location in `manor backup enable`"
+        raise NotFound(visible(f"the variables of {project} have no backup; {hint}"))
 
     def refuse(problem: str) -> NoReturn:
         _print_backups(context, backups)

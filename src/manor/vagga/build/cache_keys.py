@@ -66,13 +66,18 @@ class Versions:
         return known
 
     def source_digest(self, name: str, recipe: Sequence[RecipeStep], result: BuildState) -> str:
-        """Return a digest of what a container was built from, which unlike its version is the same in any checkout."""
+        """Return a digest of what a container was built from, which unlike its version is the same in any checkout.
+
+        It is empty if the result also depends on a download that each build repeats.
+        """
         steps = self._containers[name].setup
+        needed = filter(None, (step.needs_container for step in steps))
+        others = [self.source_digest(other, self.recipe(other), result) for other in needed]
+        if not all(others) or any(step.may_be_outdated(self.files, result) for step in steps):
+            return ""
         sources = [
             [step.name, step.sources(self.files, one.counts, result)] for step, one in zip(steps, recipe, strict=True)
         ]
-        needed = filter(None, (step.needs_container for step in steps))
-        others = [self.source_digest(other, self.recipe(other), result) for other in needed]
         return digest([self.begin(name), sources, others])
 
     def begin(self, name: str) -> str:
