@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import socket
 from functools import partial
 
@@ -10,6 +11,8 @@ import pytest
 
 from manor.backup import daemon, leader_contact, on_node, take
 from manor.backup import node as node_module
+from manor.backup.config import Repository
+from manor.backup.model import BackupFailed
 from manor.backup.protocol import Measure, RemoveSnapshot
 from manor.http.client import Client
 from manor.model.backup_status import LATE_AFTER_MS, report_backups
@@ -135,3 +138,44 @@ def test_backups_of_an_unidentified_repository_stop_counting_once_it_is_recreate
     assert not counts(repository_id="2", is_recreated=True)
     own.update_status(KEY, last_good=6)
     assert counts(repository_id="2", is_recreated=True)
+
+
+@pytest.mark.system
+@pytest.mark.slow
+def test_a_backup_that_is_removed_or_without_its_repository_is_no_longer_reported(node):  # noqa: F811
+    def reported():
+        report = report_backups(read_backup_status(node.status_file), [KEY])
+        return (report.newest[KEY].ts if report.newest else None), report.voided.get(KEY, 0)
+
+    schedule_pin(node, id="first")
+    (node.target(KEY).path / "rows").touch()
+    *_, last = (take.back_up(node, KEY) for _ in range(3))
+    first, second, third = node.restic().snapshots(KEY)
+    on_node.perform(node, RemoveSnapshot(snapshot=second))
+    assert reported() == (last.time, 0)
+    on_node.perform(node, RemoveSnapshot(snapshot=third))
+    assert reported()[0] == first.time < last.time < reported()[1]
+    on_node.perform(node, RemoveSnapshot(snapshot=first))
+    assert reported()[0] is None
+
+    last = take.back_up(node, KEY)
+    assert reported()[0] == last.time
+    shutil.rmtree(node.config().repository.location)
+    with pytest.raises(BackupFailed):
+        take.back_up(node, KEY)
+    assert reported()[0] is None and reported()[1] > last.time
+
+
+@pytest.mark.parametrize(
+    ("location", "is_local"),
+    [
+        ("sftp:store@127.0.0.1:/backups", True),
+        ("sftp://store@localhost:2222//backups", True),
+        ("s3:http://127.0.0.2:9000/bucket", True),
+        ("sftp:store@storage.example.com:/backups", False),
+        ("s3:s3.example.com/bucket", False),
+        ("s3:https://192.0.2.200/bucket", False),
+    ],
+)
+def test_a_repository_at_the_nodes_own_address_is_not_off_site(tmp_path, location, is_local):
+    assert make_node(tmp_path).has_local_repository(Repository(location=location, key="k")) == is_local

@@ -54,3 +54,11 @@ def sftp_destination(location: str) -> tuple[str, str]:
     if found is None:
         raise ManorError("write an SFTP repository as sftp:USER@HOST:/PATH or sftp://USER@HOST:PORT//PATH")
     return found[1] or found[3], found[2] or "22"
+
+
+def host_of(location: str) -> str:
+    """Return the server of an SFTP or S3 repository; nothing for another kind."""
+    if location.startswith("sftp:"):
+        return sftp_destination(location)[0].rpartition("@")[2]
+    found = re.match(r"s3:(?:https?://)?(?:\[([^]]+)\]|([^:/]+))", location)
+    return found[1] or found[2] if found else ""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
+import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -12,7 +14,15 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from manor.backup.config import CONFIG_FILE, NOT_ENABLED, STORED_DIRECTORY, UPLOADS_DIRECTORY, BackupConfig, Repository
+from manor.backup.config import (
+    CONFIG_FILE,
+    NOT_ENABLED,
+    STORED_DIRECTORY,
+    UPLOADS_DIRECTORY,
+    BackupConfig,
+    Repository,
+    host_of,
+)
 from manor.backup.model import Target
 from manor.backup.restic import Restic
 from manor.config.errors import ManorError
@@ -72,10 +82,10 @@ class Node:
         return Restic(repository or self.config().repository, self._private())
 
     def has_local_repository(self, repository: Repository | None = None) -> bool:
-        """Return whether the repository is a directory on a disk of this node, and so is lost with it."""
+        """Return whether the repository is on a disk or at an address of this node, and so may be lost with it."""
         location = (repository or self.config().repository).location
         if not location.startswith("/"):
-            return False
+            return _is_own_address(host_of(location))
         above = [mount for mount in read_mounts() if Path(location).resolve().is_relative_to(mount.target)]
         mount = max(reversed(above), key=lambda mount: len(mount.target), default=None)
         return mount is None or not mount.fstype.startswith(_NETWORK_FILE_SYSTEMS)
@@ -174,3 +184,16 @@ class Node:
     def _private(self) -> Path:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         return self.directory
+
+
+def _is_own_address(host: str) -> bool:
+    """Return whether a host is this machine. A name is not looked up, which could take long."""
+    if host in ("localhost", socket.gethostname()):
+        return True
+    try:
+        family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, 9))  # only chooses the source address
+            return ipaddress.ip_address(host).is_loopback or probe.getsockname()[0] == host
+    except (OSError, ValueError):
+        return False

@@ -136,7 +136,7 @@ def _remove(node: Node, snapshot: BackupSnapshot) -> None:
     if snapshot.method == STORED:
         stored.remove(node, snapshot)
     else:
-        node.restic().run_unlocking(["forget", "--prune", "--quiet", "--", snapshot.id])
+        take.remove_backup(node, snapshot)
 
 
 def _check(node: Node, repository: Repository | None) -> Response:

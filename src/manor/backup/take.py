@@ -45,18 +45,35 @@ def back_up(node: Node, key: str, set_id: str = "") -> BackupSnapshot:
         except (ManorError, OSError) as error:
             node.update_status(key, running_since=None, failure=failure_of(error))
             raise
-        node.update_status(
-            key,
-            running_since=None,
-            failure=None,
-            last_good=snapshot.time,
-            snapshot=snapshot.id,
-            method=snapshot.method,
-            unloadable=dumps.describe_unloadable(node.target(key)) if snapshot.is_dump else "",
-            generation=snapshot.generation,
-            set_id=set_id,
-        )
+        unloadable = dumps.describe_unloadable(node.target(key)) if snapshot.is_dump else ""
+        node.update_status(key, running_since=None, failure=None, unloadable=unloadable, **_as_newest(snapshot))
     return snapshot
+
+
+def _as_newest(snapshot: BackupSnapshot) -> dict[str, object]:
+    """Return the fields of a volume's status that describe its newest backup."""
+    return {
+        "last_good": snapshot.time,
+        "snapshot": snapshot.id,
+        "method": snapshot.method,
+        "generation": snapshot.generation,
+        "set_id": snapshot.set_id,
+    }
+
+
+def remove_backup(node: Node, removed: BackupSnapshot) -> None:
+    """Delete a backup. If it was its volume's newest, record that, and the one before. Raises ManorError."""
+    key, restic = removed.volume, node.restic()
+    restic.run_unlocking(["forget", "--prune", "--quiet", "--", removed.id])
+    pin = node.pin(key)
+    if pin is None or (removed.cluster, removed.volume_id) != (node.config().cluster, pin.id):
+        return
+    own = (one for one in restic.snapshots(key) if (one.cluster, one.volume_id) == (removed.cluster, pin.id))
+    newest = max(own, key=lambda one: (one.sequence, one.time), default=None)
+    if newest is None:
+        node.update_status(key, removed_at=now_ms(), last_good=None, snapshot=None, drill=None)
+    elif (newest.sequence, newest.time) < (removed.sequence, removed.time):
+        node.update_status(key, removed_at=now_ms(), **_as_newest(newest))
 
 
 @contextlib.contextmanager

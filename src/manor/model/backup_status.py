@@ -82,6 +82,7 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     retention_retry: int | None = None  # when to try that again
     damage: RepositoryDamage | None = None  # as its last backup, drill or restore found the repository
     last_good: int | None = None
+    removed_at: int = 0  # when the newest backup was deleted by hand; `last_good` is the one before
     snapshot: str | None = None
     method: str | None = None
     unloadable: str = ""  # why a restore would refuse that dump, with the remedy
@@ -103,6 +104,10 @@ class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_database(self) -> bool:
         return self.method not in (None, "live")
+
+    @property
+    def lacks_repository(self) -> bool:
+        return self.failure is not None and self.failure.cause == "missing"
 
 
 class RepositoryInUse(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,6 +133,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     expected_since: int = 0
     newest: dict[str, OffSiteBackup] = {}
     repository_since: int = 0  # earlier backups went to another repository
+    voided: dict[str, int] = {}  # by volume: of its backups until this time, only one in `newest` is known to exist
     due: dict[str, int | None] | None = None  # as in `NodeBackups`; None from an older node
     continuous: dict[str, ContinuousBackup] = {}
     obstructed: list[str] = []  # the volumes with a `Continuity.obstacle`, whose text may name a project's files
@@ -149,7 +155,12 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
             drill_passed=None if status.drill is None else not status.drill.failed,
         )
         for key, status in backups.volumes.items()
-        if status.last_good is not None and key in volumes
+        if status.last_good is not None and key in volumes and not status.lacks_repository
+    }
+    voided = {
+        key: (status.last_attempt or 0) if status.lacks_repository else status.removed_at
+        for key, status in sorted(backups.volumes.items())
+        if status.lacks_repository or status.removed_at
     }
     continuities = {
         key: status.continuity
@@ -166,6 +177,7 @@ def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0)
         expected_since=backups.expected_since,
         newest=newest,
         repository_since=repository.since,
+        voided=voided,
         due=backups.due,
         is_enabled=backups.is_enabled,
         continuous=ended | {key: _summarise(continuity, now) for key, continuity in continuities.items()},

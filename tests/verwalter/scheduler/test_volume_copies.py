@@ -95,6 +95,23 @@ def test_a_backup_in_a_replaced_repository_is_no_longer_listed(play, disks):
     assert not pin(play).get("off_site")
 
 
+@pytest.mark.parametrize(("reporter", "remaining"), [("n2", 3), ("n2", None), ("n1", None)])
+def test_a_backup_that_is_gone_gives_way_to_the_one_before(play, disks, reporter, remaining):
+    settle(play)
+    reports = {"n1": {}, "n2": {"newest": {"site/data": {"ts": 5, "volume_id": pin(play).get("id", "")}}}}
+
+    def report(document):
+        for node, backups in reports.items():
+            document["nodes"][node]["report"]["backups"] = backups
+
+    edit_input(play, report)
+    after(play, 1)
+    newest = reports["n2"].pop("newest")["site/data"] | {"ts": remaining}
+    reports[reporter] = {"voided": {"site/data": 6}, "newest": {"site/data": newest} if remaining else {}}
+    after(play, 1)
+    assert (pin(play).get("off_site") or {}).get("ts") == remaining
+
+
 @pytest.mark.parametrize("loss", ["node", "disk"])
 def test_the_pin_keeps_the_restorable_spans_of_a_lost_volume(play, disks, loss):
     settle(play)

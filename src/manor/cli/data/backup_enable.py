@@ -158,7 +158,7 @@ def enable(context: Context) -> None:
             " delete (`s3:DeleteObject`), and remove any bucket lock"
         )
     if (place := found[0].place) != OFF_SITE:
-        context.warn(f"the repository is on {place}, and would be lost with it; use S3 or SFTP for an off-site copy")
+        context.warn(f"the repository is on {place}, and would be lost with it; use S3 or SFTP on another machine")
     schedule, keep = options.schedule or before.schedule, options.keep or before.keep
     window_s = before.window_s if getattr(options, "window", None) is None else options.window
     config = BackupConfig(

@@ -189,8 +189,11 @@ def remove_backups(context: Context, nodes: BackupNodes) -> None:
         doomed += found
     if not options.yes:
         confirm(refusal="this deletes these backups for good; confirm it with --yes")
+    inventory = nodes.inventory()
+    homes = {key: volume.node for key, volume in inventory.volumes.items() if volume.node in inventory.live_nodes}
     for snapshot in doomed:
-        node = snapshot.node if snapshot.method == STORED else nodes.nearest()
+        # A volume's own node reports which backups it has.
+        node = snapshot.node if snapshot.method == STORED else homes.get(snapshot.volume) or nodes.nearest()
         with changes.attempt(snapshot.id, f"the backup {short_id(snapshot)} of {snapshot.volume} is deleted"):
             nodes.call(node, RemoveSnapshot(snapshot=snapshot))
     print("deleted")

@@ -122,7 +122,8 @@ def _server_programs(starting: Sharer, claim: Claim) -> list[str]:
 
 
 def _write_covers(files: Path, programs: Sequence[str], cause: str) -> None:
-    message = f"lithos: this container cannot run a second server beside {cause}; stop that one, and start again"
+    remedy = "stop that one and start again, or mount a `subpath` of the volume for each"
+    message = f"lithos: this container cannot run a second server beside {cause}; {remedy}"
     for program in programs:
         checkers = "".join(
             f'[ "${{0##*/}}" = {posixpath.basename(path)} ] && [ -x {path} ] && exec {path} "$@"\n'

@@ -77,6 +77,7 @@ class Node(msgspec.Struct, frozen=True):
     continuous_backups: Mapping[str, ContinuousBackup] = {}  # by volume
     is_repository_local: bool = False
     data_observations: Mapping[str, DataObservation] | None = None  # by sandbox; None if it makes none
+    voided_backups: Mapping[str, int] = {}  # see `BackupReport`
 
     @property
     def can_attach(self) -> bool:
@@ -159,6 +160,7 @@ def resolve_nodes(
             data_observations=report.data_observations,
             off_site_backups=backups.newest,
             repository_since=backups.repository_since,
+            voided_backups=backups.voided,
             continuous_backups=backups.continuous,
             is_repository_local=backups.is_repository_local,
             reports_host_writers=report.boot_id != "",

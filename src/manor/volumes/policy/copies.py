@@ -90,8 +90,9 @@ def follow_copies(
     pins: dict[str, VolumePin], nodes: Mapping[str, NodeFacts], now: int, say: Callable[[str], None]
 ) -> None:
     """Update all pins from the nodes' reports, also those of volumes that no role uses."""
+    voided = _find_voided(nodes)
     for key, pin in pins.items():
-        pins[key] = _with_reported_backup(key, _follow(key, pin, nodes, now), nodes)
+        pins[key] = _with_reported_backup(key, _follow(key, pin, nodes, now), nodes, voided.get(key, 0))
         pins[key] = _with_continuous_backup(key, pins[key], nodes)
         if pins[key].host != pin.host:
             say(f"volume {key} is on {pins[key].host}")
@@ -148,10 +149,16 @@ def _with_continuous_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFa
     return replace(pin, continuous=node.continuous_backups.get(key), is_repository_local=node.is_repository_local)
 
 
-def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts]) -> VolumePin:
+def _find_voided(nodes: Mapping[str, NodeFacts]) -> dict[str, int]:
+    """Return, by volume, the time until which its backups may be gone. Any node can delete those of a lost volume."""
+    reported = (item for node in nodes.values() for item in node.voided_backups.items())
+    return dict(sorted(reported))
+
+
+def _with_reported_backup(key: str, pin: VolumePin, nodes: Mapping[str, NodeFacts], voided: int) -> VolumePin:
     """Keep the newest off-site backup in the pin, where it outlives the node."""
     node = nodes.get(pin.host)
-    if node is not None and pin.off_site is not None and pin.off_site.ts < node.repository_since:
+    if pin.off_site is not None and pin.off_site.ts < max(voided, node.repository_since if node else 0):
         pin = replace(pin, off_site=None)
     if node is None or key not in node.off_site_backups:
         return pin
