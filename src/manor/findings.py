@@ -98,8 +98,8 @@ def report_findings(
     return refusals.get(Severity.HAZARD)
 
 
-def print_findings(findings: Sequence[Finding], *, as_json: bool) -> None:
-    """Print a table with a row for each finding, or a JSON list."""
+def print_findings(findings: Sequence[Finding], *, as_json: bool, reword: Callable[[str], str] = str) -> None:
+    """Print a JSON list, or a table with a row for each finding, whose text passes through `reword`."""
     rows = [
         {"what": str(finding.at), "verdict": _VERDICTS.get(finding.severity, "warning"), "text": _with_remedy(finding)}
         | _fields_of(finding)
@@ -113,7 +113,7 @@ def print_findings(findings: Sequence[Finding], *, as_json: bool) -> None:
     width = max(len(row["what"]) for row in rows)
     for finding, row in zip(findings, rows, strict=True):
         label = "critical" if finding.severity is Severity.CRITICAL else row["verdict"]
-        print(f"{label:<8} {row['what']:<{width}} {row['text']}")
+        print(f"{label:<8} {row['what']:<{width}} {reword(row['text'])}")
 
 
 def _fields_of(finding: Finding) -> dict[str, str]:

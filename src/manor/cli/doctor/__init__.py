@@ -29,9 +29,7 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> None:
     arguments = context.options
     findings = list(_findings(arguments))
-    if not arguments.json:
-        findings = [replace(finding, remedy=context.reword(finding.remedy)) for finding in findings]
-    print_findings(findings, as_json=arguments.json)
+    print_findings(findings, as_json=arguments.json, reword=context.reword)
     if not arguments.json and not arguments.hosts and arguments.cluster is None:
         _mention_clusters(context)
     if any(finding.is_failure for finding in findings):

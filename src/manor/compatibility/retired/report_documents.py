@@ -99,6 +99,7 @@ class _VolumeFacts:
 
     def __init__(self, node: object) -> None:
         self._node = node
+        self.voided_backups = getattr(node, "voided_backups", {})
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._node, name)
@@ -107,7 +108,8 @@ class _VolumeFacts:
 
 def as_volume_facts(node: object) -> object:
     samples = (next(iter(parts.values())) for name in _VolumeFacts.TYPES if (parts := getattr(node, name, None)))
-    return node if all(isinstance(sample, msgspec.Struct) for sample in samples) else _VolumeFacts(node)
+    is_current = hasattr(node, "voided_backups") and all(isinstance(sample, msgspec.Struct) for sample in samples)
+    return node if is_current else _VolumeFacts(node)
 
 
 def as_volume_facts_by_host(nodes: Mapping[str, object]) -> Mapping[str, object]:

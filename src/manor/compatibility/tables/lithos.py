@@ -38,6 +38,7 @@ CHANGES = Changes(
         "lithos.commands.tree:execute_again": "reexec",
         "lithos.commands.tree:execute_with_metrics": "reexec_with_metrics_dir",
         "lithos.databases.servers:REDIS": "databases.redis:REDIS",
+        "lithos.databases.servers:SERVERS": "databases.engines:SERVERS",
         "lithos.databases.servers:Server": "databases.capabilities:Engine",
         "lithos.errors:UsageError": "compatibility.retired.unused.lithos:UsageError",
         "lithos.events:Say": "Log",

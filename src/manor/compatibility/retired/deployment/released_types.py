@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -39,11 +39,13 @@ class Release:
     _sources: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
     replaces: Sequence[str] | None = field(default=None, kw_only=True)
+    unused_images: Collection[str] = field(default=(), kw_only=True)
 
     compose = property(lambda self: self.explain)
     node_build = property(lambda self: forms.as_node_build(self.deliver_images))
     sandbox = BuiltRelease.sandbox
     source_of = BuiltRelease.source_of
+    images = BuiltRelease.images
     layers = BuiltRelease.layers
     root_of = BuiltRelease.root_of
     read_config = BuiltRelease.read_config
