@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +25,7 @@ from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import RouteCheck, Target
 from manor.delivery.project_section import MountRecord
 from manor.deployment.assemble.architectures import node_architectures, project_architecture
+from manor.deployment.assemble.checkout import Checkout
 from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.hostnames import find_kept_hostnames
 from manor.deployment.assemble.image_pins import ImagePins
@@ -99,6 +100,8 @@ class Compilation(ComposeSource, frozen=True):
     nodes_without_lock: Sequence[str] = ()
     # What was said about volumes before the build, and is not repeated after it.
     announced: Sequence[Finding] = ()
+    # Waits for git, which runs meanwhile.
+    await_checkout: Callable[[], Checkout | None] = lambda: None
 
     @property
     def role(self) -> ProjectRole:

@@ -29,6 +29,7 @@ from manor.deployment.assemble import compose_checks
 from manor.deployment.assemble.architectures import describe_restriction
 from manor.deployment.assemble.build_images import build_role_images, needs_node
 from manor.deployment.assemble.built_secrets import check_secret_files
+from manor.deployment.assemble.checkout import read_checkout
 from manor.deployment.assemble.compilation import (
     ClusterFacts,
     Compilation,
@@ -66,6 +67,7 @@ from manor.deployment.session import Session
 from manor.features import Feature
 from manor.findings import Finding, Severity
 from manor.kernel.files import write_whole
+from manor.kernel.threads import call_in_background
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
 from manor.vagga.builder_choice import BuilderKind
@@ -83,9 +85,11 @@ class ComposeProject(Struct, frozen=True):
 
     def compile(self, session: Session, review: Review, workspace: ExitStack) -> Compilation:
         workspace.enter_context(lock_generated_files(self.source.root, session.display))
+        await_checkout = call_in_background(partial(read_checkout, self.source.project.directory))
         read_projects_ahead(session.connection, self.names)
         present = fetch_role(session.connection, self.source.name)
-        return prepare_build(session.connection, self.source, present, present.destination, review)
+        compiled = prepare_build(session.connection, self.source, present, present.destination, review)
+        return replace(compiled, await_checkout=await_checkout)
 
     def check(self, connection: Connection, compiled: Compilation) -> Iterator[Finding]:
         require_majority(connection)
@@ -98,7 +102,8 @@ class ComposeProject(Struct, frozen=True):
     def provenance(self, connection: Connection, compiled: Compilation) -> Provenance:
         project = compiled.project
         options = compiled.options
-        found = fetch_provenance(connection, project.directory, self.names, options.env_file or ())
+        env_files = options.env_file or ()
+        found = fetch_provenance(connection, project.directory, self.names, env_files, compiled.await_checkout())
         first, *merged = compose_files(project)
         origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
         return replace(

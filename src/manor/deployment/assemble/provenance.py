@@ -14,7 +14,7 @@ from manor.client.options import read_token, token_variable
 from manor.client.snapshot import fetch_schedule
 from manor.delivery.origin import ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
-from manor.deployment.assemble.checkout import changes_below, commits_apart, read_checkout
+from manor.deployment.assemble.checkout import Checkout, changes_below, commits_apart, read_checkout
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
@@ -39,10 +39,15 @@ class Provenance(Struct, frozen=True, kw_only=True):
 
 
 def fetch_provenance(
-    connection: Connection, directory: Path, roles: Iterable[str], env_files: Iterable[Path] = ()
+    connection: Connection,
+    directory: Path,
+    roles: Iterable[str],
+    env_files: Iterable[Path] = (),
+    checkout: Checkout | None = None,
 ) -> Provenance:
+    """Read the `checkout` too, unless the caller has."""
     files = [os.path.relpath(file, directory) for file in env_files]
-    origin, changes = read_checkout(directory)
+    origin, changes = checkout or read_checkout(directory)
     origin = replace(origin, env_files=[] if files == [".env"] else files, holds_connections=True)
     # In a CI job, the git user and the host name say nothing.
     if token_variable() and (token := connection.agent.token) and token == read_token(None):
