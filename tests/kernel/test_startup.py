@@ -31,3 +31,16 @@ def test_an_optional_dependency_can_be_imported_later_and_then_stays():
         print(sys.modules["ssl"] is ssl)
     """
     assert output_of(program) == ["False", "True"]
+
+
+def test_a_quick_exit_keeps_the_status_the_output_the_threads_and_the_handlers():
+    program = """if True:
+        import atexit, threading
+        from manor.kernel.startup import QuickExit
+        quick_exit = QuickExit()
+        atexit.register(print, "handler")
+        threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
+        quick_exit.status = 7
+    """
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert (done.returncode, done.stdout.split()) == (7, ["thread", "handler"])

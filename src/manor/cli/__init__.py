@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
-from manor.kernel.startup import importing, preload_msgspec
+from manor.kernel.startup import QuickExit, importing, preload_msgspec
 
 USAGE: Final = 2
 _INTERRUPTED: Final = 130
@@ -106,8 +106,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         return USAGE
     if argv is not None:  # a library call must leave its caller's process as it is
         return _load(name)(rest)
+    quick_exit = QuickExit()
     try:
-        return _run_as_program(name, rest)
+        quick_exit.status = _run_as_program(name, rest)
+        return quick_exit.status
     except KeyboardInterrupt:  # during the imports; a command handles its own
         return _INTERRUPTED
 

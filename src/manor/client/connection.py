@@ -57,7 +57,8 @@ class Connection:
     def get(self, path: str, into: Any = ...) -> Any: ...
     def get(self, path: str, into: Any = Any) -> Any:
         """Return a response that is neither older than MAX_AGE_S, nor than this connection's last change or wait."""
-        return self._retry(lambda: self._responses.get(path, into))
+        known = self._responses.known(path, into)  # an attempt starts a thread for its alarm
+        return self._retry(lambda: self._responses.get(path, into)) if known is None else known
 
     def read_ahead(self, *paths: str) -> None:
         """Request in one round trip what `get` is about to be asked for."""

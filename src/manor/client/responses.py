@@ -23,12 +23,18 @@ class Responses:
 
     def get(self, path: str, into: Any) -> Any:
         """Return a response as a type. Raises ClientError."""
+        if (response := self.known(path, into)) is None:
+            response = self._agent.get(path, into)
+            self._decoded[path, into] = now(), response
+        return response
+
+    def known(self, path: str, into: Any) -> Any:
+        """Return a response that needs no request, or None. Raises ClientError."""
         decoded_at, response = self._decoded.get((path, into), (-math.inf, None))
         answered_at, answer = self._answers.get(path, (-math.inf, None))
         if now() - max(decoded_at, answered_at) >= self._max_age_s:
-            response = self._agent.get(path, into)
-            self._decoded[path, into] = now(), response
-        elif answer is not None and answered_at > decoded_at:
+            return None
+        if answer is not None and answered_at > decoded_at:
             response = self._agent.decoded("GET", path, answer, into)
             self._decoded[path, into] = answered_at, response
         return response

@@ -1,7 +1,8 @@
-"""Import modules in less time or memory."""
+"""Start and end a program in less time or memory."""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import importlib
@@ -20,6 +21,21 @@ def importing() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+class QuickExit:
+    """Ends the process after its threads and exit handlers, without taking its modules apart. Create it first."""
+
+    def __init__(self) -> None:
+        self.status: int | None = None  # None: Python exits as usual
+        atexit.register(self._exit)
+
+    def _exit(self) -> None:
+        with contextlib.suppress(OSError, ValueError):  # Python reports that
+            for stream in filter(None, (sys.stdout, sys.stderr)):
+                stream.flush()
+            if self.status is not None:
+                os._exit(self.status)
 
 
 def preload_http_client() -> None:

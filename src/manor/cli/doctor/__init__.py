@@ -10,8 +10,6 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from msgspec.structs import replace
-
 from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
