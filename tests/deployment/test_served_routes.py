@@ -232,7 +232,7 @@ def test_a_restart_checks_only_the_named_services(port_taken, monkeypatch):
         project, options = SimpleNamespace(services=lambda names: ("shop", names)), SimpleNamespace(names=[name])
         context = SimpleNamespace(project=project, options=options, agent=port_taken, note=warnings.append)
         context.connection = Connection(port_taken)
-        context.is_running = lambda _: False
+        context.is_running, context.reword = lambda _: False, str
         restart._run(context)
 
     run("db")

@@ -100,7 +100,7 @@ def observe_bad_release(shop):
     if shop.state.watch is None:
         return Effect.UNWATCHED
     assert shop.verdict.only_reports == (shop.verdict.outcome == "worse")
-    if "compared" in shop.verdict.reason and "no fingerprint" not in shop.verdict.reason:
+    if "compared" in shop.verdict.reason and "was not checked" not in shop.verdict.reason:
         return Effect.ROLLED_BACK_IF_SAFE
     return {"rolled back": Effect.ROLLED_BACK, "worse": Effect.REPORTED}[shop.verdict.outcome]
 

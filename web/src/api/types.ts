@@ -115,6 +115,7 @@ export type BackupReport = {
   expected_since?: number
   newest?: Record<string, OffSiteBackup>
   repository_since?: number
+  voided?: Record<string, number>
   due?: Record<string, number | null> | null
   continuous?: Record<string, ContinuousBackup>
   obstructed?: Array<string>
@@ -600,6 +601,7 @@ export type OffSiteBackup = {
   generation?: number
   set_id?: string
   has_database?: boolean
+  is_manual?: boolean
 }
 
 export type Ok = {
@@ -631,6 +633,7 @@ export type Origin = {
   variables?: Array<VariableSource> | null
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
+  image_inputs?: Record<string, string>
 }
 
 export type OutputLine = {

@@ -108,7 +108,8 @@ class _VolumeFacts:
 
 def as_volume_facts(node: object) -> object:
     samples = (next(iter(parts.values())) for name in _VolumeFacts.TYPES if (parts := getattr(node, name, None)))
-    is_current = hasattr(node, "voided_backups") and all(isinstance(sample, msgspec.Struct) for sample in samples)
+    lacks_member = hasattr(node, "off_site_backups") and not hasattr(node, "voided_backups")
+    is_current = not lacks_member and all(isinstance(sample, msgspec.Struct) for sample in samples)
     return node if is_current else _VolumeFacts(node)
 
 
