@@ -215,6 +215,16 @@ def test_the_remedy_for_a_top_level_setting(directory, refused, remedy, followed
             ["network_mode: 'service:vpn'", "  vpn: {image: x, PRINTED: ['81:81']}"],
         ),
         (
+            ["network_mode: 'service:vpn'", "  vpn: {image: x, cap_add: [NET_ADMIN]}"],
+            "run the VPN on the nodes, and remove `network_mode`",
+            [""],
+        ),
+        (
+            ["build: {dockerfile_inline: FROM x, secrets: [{source: key, target: 'a b'}]}", SECRET],
+            "use letters, digits, `(.)`, `(.)`, `(.)`",
+            ["build: {dockerfile_inline: FROM x, secrets: [{source: key, target: aPRINTED1}]}", SECRET],
+        ),
+        (
             ["secrets: [key]", "secrets: {key: {}}"],
             "set `(.*)`, for example",
             ["secrets: [key]", "secrets: {key: {PRINTED: .env}}"],
@@ -410,3 +420,12 @@ def test_the_remedy_for_a_line_of_an_env_file(directory):
     assignment, comment = re.findall("`(.*?)`", str(refusal.value))
     (directory / "web.env").write_text(f"{comment} a note: and = more\n{assignment}\n")
     assert Compiled(directory, text).project.data["services"]["web"]["environment"] == {"NAME": "value"}
+
+
+def test_a_large_file_is_split(directory):
+    first, second = (f"# {'a' * 600_000}\nservices: {{{name}: {{image: x}}}}\n" for name in ("web", "db"))
+    with pytest.raises(ConfigError, match="larger than 1 MiB") as refusal:
+        Compiled(directory, f"{first}---\n{second}")
+    (key,) = re.findall("split it with `(.*)`", str(refusal.value))
+    (directory / "db.yaml").write_text(second)
+    assert set(Compiled(directory, f"{first}{key}: [db.yaml]").native.images) == {"web", "db"}

@@ -198,9 +198,13 @@ def test_the_remedy_for_an_older_commit_passes_strict(acme, tmp_path):
     assert cluster.check(tmp_path / "clone", strict=True) == ""
 
 
-def test_the_remedy_for_a_renamed_project_passes_strict(acme):
+@pytest.mark.parametrize(("role", "state"), [({}, "already runs"), ({"version": None, "volumes": {}}, "last ran")])
+def test_the_remedy_for_a_renamed_project_passes_strict(acme, role, state):
     cluster = Cluster(acme)
-    name = re.search("write `name: (.*?)`", cluster.check(acme, name="store"))[1]
+    cluster.role.update(role)
+    pins = {"shop/data": {"host": "node1", "ts": 1}}
+    cluster.responses["/v1/schedule"] = {"data": {"state": {"_cluster": {"volumes": pins}}}}
+    name = re.search(f"{state} as .*write `name: (.*?)`", cluster.check(acme, name="store"))[1]
     assert cluster.check(acme, name=name, strict=True) == ""
 
 
