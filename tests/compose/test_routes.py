@@ -65,7 +65,7 @@ def test_routes_hide_the_password_and_change_no_image(tmp_path):
         ("path: api", "invalid path"),
         ("allow: null", "has 0 entries"),
         ("basic-auth: null", "not a mapping of users"),
-        ("basic-auth: {admin: '${UNSET:-}'}", "set its variable"),
+        ("basic-auth: {admin: '${UNSET:-}'}", "set it in .env"),
         (f"basic-auth: {{admin: '$$2y$$12$${'a' * 53}'}}", "too slow"),
         ("redirect: https://A.test/", "redirects to itself"),
         ("alow: []", "allow"),

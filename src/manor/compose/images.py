@@ -52,7 +52,8 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
         build = source.spec.build
         if build is None and image.startswith(VAGGA_PREFIX):
             if not (root / "vagga.yaml").exists():
-                service.error(("image",), f"`{image}` needs {shown_path(root / 'vagga.yaml')}; run `vagga _new`")
+                remedy = f"run `vagga _new`, and write its container's name after `{VAGGA_PREFIX}`"
+                service.error(("image",), f"`{image}` needs {shown_path(root / 'vagga.yaml')}; {remedy}")
             names[service.name] = image.removeprefix(VAGGA_PREFIX)
             continue
         step = _pull(service, image, root) if build is None else _Builds(builders, root).step(source)

@@ -69,7 +69,8 @@ def _protection(service: Service, path: KeyPath, value: Any) -> Any:
 
 def _hashed(service: Service, path: KeyPath, password: Any) -> str:
     if not isinstance(password, str) or not 1 <= len(os.fsencode(password)) <= PASSWORD_BYTES_MAX:
-        service.error(path, f"a password is text of 1 to {PASSWORD_BYTES_MAX} bytes; set its variable in .env")
+        remedy = f"write `${{NAME}}`, and {service.project.advise_setting('NAME')}"
+        service.error(path, f"a password is text of 1 to {PASSWORD_BYTES_MAX} bytes; {remedy}")
         password = "invalid"
     elif "\0" in password:
         service.error(path, "a password cannot have a NUL character; remove it")

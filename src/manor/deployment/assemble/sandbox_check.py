@@ -85,7 +85,7 @@ def sandbox_refusal(name: str, errors: list[str]) -> Iterator[Finding]:
         yield Finding(
             Severity.ERROR,
             f"{name} cannot run in the default sandbox:{lines}\n"
-            f"To allow more, an administrator runs `manor sandbox allow {name}`, or "
+            f"To allow more, an administrator runs `manor sandbox allow {name} OPTION` (see its --help), or "
             f"copies /etc/lithos/default-sandbox.yaml to /etc/lithos/sandboxes/{name}.yaml and edits it.",
         )
 
