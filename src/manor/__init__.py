@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from importlib.machinery import ModuleSpec
     from types import ModuleType
 
-VERSION = "1.0.0"
+VERSION = "1.1.0"
 
 _PROGRAMS = (
     "manor vagga cantal cantal-agent verwalter verwalter-render verwalter-ctl "
