@@ -81,7 +81,7 @@ def reject(message):
 
 def rejection(words):
     """Return why the real parser rejects a command line, or None."""
-    name, *arguments = [re.sub(f"(?<=[a-z]){VALUE}$", "", word) for word in words if word != "--help"]
+    name, *arguments = [re.sub(f"(?<=[a-z]){VALUE}$", "", word) for word in words if word not in ("--help", "OPTION")]
     if name not in cli.SUBCOMMANDS:
         return f"no command {name}"
     if (parser := parser_of(name)) is None:
