@@ -108,6 +108,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
             return len({backup["volume"] for backup in json.loads(manor("backup", "list", "--json"))}) == 2 or None
 
         wait_until(has_both_backups, "the scheduled backups", within_s=180, tolerate=NODE_ERRORS)
+        wait_until(lambda: "off-site" in manor("volumes") or None, "the node's report of them")
         check_deploy_rights(cluster, old, token, key)
         cluster.kill_node(old)
 
@@ -130,7 +131,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         shutil.rmtree(project / "site")
         manor("deploy")
         manor("backup", "now", "shop")
-        assert "off-site" in manor("volumes")
+        assert f"on {new}'s own disk" in manor("volumes")  # this node is also the repository's server
         assert "replaces: the live copy" in manor("backup", "restore", "shop/data", "--dry-run")
         in_db("test ! -e /data/note")
         manor("backup", "restore", "shop")

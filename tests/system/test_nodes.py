@@ -146,8 +146,8 @@ def inspect(operator):
                 for node in nodes
             ),
             "warning node3: backups none of shop/data; "
-            "run `manor backup enable REPOSITORY` once, then `manor backup now`",
-            "warning alerts nobody receives alerts; run `manor alerts add URL`",
+            "run `manor backup enable REPOSITORY --cluster default` once, then `manor backup now --cluster default`",
+            "warning alerts nobody receives alerts; run `manor alerts add URL --cluster default`",
         ]
     )
     operator.cluster.run("node2", "mv", "/usr/bin/bwrap", "/usr/bin/bwrap.hidden")

@@ -14,6 +14,7 @@ from tests.backup.test_dumps import POSTGRES
 from tests.backup.test_methods import SERVERS, node  # noqa: F401
 from tests.backup.test_node import KEY
 from tests.lithos.conftest import guest, machine  # noqa: F401
+from tests.system import releases
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -23,6 +24,12 @@ OTHER_VERSIONS = [
 ]
 WITHOUT_HISTORY_FILES = "8edf0a91"
 ARCHIVING = "-c archive_mode=on -c 'archive_command=test ! -f /wal/%f && busybox cp %p /wal/%f'"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def earlier_release():
+    """Install it before `node` enters a network of its own, where nothing can be downloaded."""
+    releases.check_out(WITHOUT_HISTORY_FILES)
 
 
 def timeline(database):
