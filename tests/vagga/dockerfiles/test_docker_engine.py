@@ -115,9 +115,9 @@ def test_the_config_of_a_base_that_the_engine_lacks_comes_from_its_registry(buil
     assert [(project.image("c") / name).read_text() for name in ("version", "one.txt")] == ["17", "edited"]
 
 
+@pytest.mark.targets
+@pytest.mark.parametrize("engine", ["classic"], indirect=True)  # the containerd store does that by itself
 def test_the_classic_store_pushes_only_new_layers_if_it_reaches_the_client(request, build, project, node):
-    if request.node.callspec.params["engine"] != "classic":
-        pytest.skip("the containerd store exports only new layers by itself")
     calls = project.home / "calls"
     program = shutil.which("docker", path=project.environ["PATH"])
     project.write(f"{project.home}/bin/docker", f'#!/bin/sh\necho $1 >> {calls}\nexec {program} "$@"', mode=0o755)
