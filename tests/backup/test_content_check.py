@@ -30,7 +30,7 @@ from tests.backup.test_dumps import POSTGRES, PSQL, Database, declare
 from tests.backup.test_methods import config, node, start_service  # noqa: F401
 from tests.backup.test_node import KEY, make_node
 from tests.lithos.conftest import guest, machine  # noqa: F401
-from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
+from tests.lithos.stand_ins.images import CACHE, make_image
 from tests.verwalter.scheduler.simulated_cluster import settle, simulate, site
 from tests.waiting import wait_until
 
@@ -274,7 +274,6 @@ def test_emptying_a_database_needs_consent(tmp_path):
     ("mode", "read", "ignored"), [("yes", "appendonly.aof", "dump.rdb"), ("no", "dump.rdb", "appendonly.aof")]
 )
 def test_redis_must_read_the_kind_of_file_that_has_the_data(machine, node, mode, read, ignored):  # noqa: F811
-    unpacked_packages()
     with tempfile.TemporaryDirectory(dir=CACHE) as images:
         text = config(f"exec redis-server --appendonly {mode}", "redis-cli ping | grep PONG")
         make_image(Path(images, "v1"), {"config/app.yaml": text})
@@ -321,7 +320,6 @@ def test_the_scratch_store_of_mongodb_is_no_second_server(tmp_path):
 @pytest.mark.system
 @pytest.mark.slow
 def test_a_log_that_redis_will_not_read_after_its_restart_is_not_swapped_in(machine, node):  # noqa: F811
-    unpacked_packages()
     with tempfile.TemporaryDirectory(dir=CACHE) as images:
         is_logging = "redis-cli config set appendonly yes && redis-cli info | grep aof_current_size"
         make_image(Path(images, "v1"), {"config/app.yaml": config("exec redis-server", is_logging)})

@@ -51,6 +51,7 @@ def config(start, ready):
 
 @pytest.fixture
 def node(machine):  # noqa: F811
+    unpacked_packages()  # nothing can be downloaded from a bridged machine's network
     machine.default_sandbox(network="bridged")
     node = node_at(machine.root)
     configure(node, "cluster")
@@ -158,7 +159,6 @@ DATABASES = [
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("start", "ready", "write", "count", "method"), DATABASES)
 def test_every_write_from_before_the_backup_is_restored(machine, node, request, start, ready, write, count, method):  # noqa: F811
-    unpacked_packages()
     images = tempfile.TemporaryDirectory(dir=CACHE)
     request.addfinalizer(images.cleanup)
     make_image(Path(images.name, "v1"), {"config/app.yaml": config(start, ready)})
