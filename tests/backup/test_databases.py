@@ -90,7 +90,7 @@ def test_every_write_from_before_the_backup_survives_the_cluster(tmp_path, monke
         assert all(count > before[name] for name, count in counts().items())
         drills = manor("backup", "drill")
         assert [bool(re.search(rf"{name} became healthy", drills)) for name in CLIENTS] == [True, True, False]
-        assert drills.count("stayed up") == 2
+        assert re.findall(r"(?m)^shop/(\w+):.* stayed up", drills) == ["sqlite", "uploads"]
         assert "SQLite's integrity check passed" in drills and "CHECK TABLE passed" in drills
         assert "none of" not in doctor()
         cluster.kill_node(old)
