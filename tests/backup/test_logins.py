@@ -3,7 +3,7 @@
 import pyrage
 import pytest
 
-from manor.backup import restore, take
+from manor.backup import databases, inside, restore, take
 from manor.backup.logins import try_logins
 from manor.backup.model import LoginTrial
 from manor.lithos.process_config import encrypt_secret
@@ -83,6 +83,19 @@ def test_postgres_gets_a_changed_password_and_keeps_one_that_was_set_by_hand(mac
     (node.target("shop/wal").path / "rules").write_text(rules)
     notes = restore_and_read_notes(database, snapshot)
     assert notes.has_other_logins and "does not run on it" in notes.login_failure
+
+
+def test_a_server_that_exits_during_a_question_is_reported_as_exited(machine, node, request, monkeypatch):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL, "POSTGRES_PASSWORD: one")
+    snapshot = take.back_up(node, KEY)
+    deploy(database, "POSTGRES_PASSWORD: one", "POSTGRES_PASSWORD: two")
+
+    def kill_server(target, container, *_, **__):
+        inside.run(target, container, ["/bin/sh", "-c", "kill -KILL -1; sleep 60"])
+
+    monkeypatch.setattr(databases, "takes_connections", kill_server)
+    restore.stage(node, snapshot, KEY, "transfer")
+    assert restore.read_notes(node.target(KEY)).login_failure.startswith("app does not run on it: it has exited")
 
 
 def test_mariadb_gets_the_deployed_passwords(machine, node, request):  # noqa: F811

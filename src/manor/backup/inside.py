@@ -24,6 +24,10 @@ BLOCK_BYTES: Final = 1 << 20
 ERROR_BYTES_MAX: Final = 8 << 20
 
 
+class ContainerStopped(BackupFailed):
+    """The container has ended before the program."""
+
+
 @dataclass(frozen=True, slots=True)
 class Ended:
     status: int
@@ -106,7 +110,7 @@ def run(
             ready = select.select([*readers, connection.fileno()], [], [], 1.0)[0]
             if ready == [connection.fileno()] and not select.select(list(readers), [], [], 0)[0]:
                 if not (status := connection.recv(ANSWER_BYTES_MAX)):
-                    raise BackupFailed("method", f"{container.name} stopped while `{words[0]}` ran in it")
+                    raise ContainerStopped("method", f"{container.name} stopped while `{words[0]}` ran in it")
                 return Ended(int(status), errors.decode(errors="replace"))
             for reader in readers.keys() & ready:
                 if block := os.read(reader, BLOCK_BYTES):

@@ -11,7 +11,7 @@ from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
 
-from manor.backup import databases, isolated, logins
+from manor.backup import databases, inside, isolated, logins
 from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.backup.continuous.unlogged_files import find_tablespaces
@@ -94,6 +94,8 @@ def _start(database: _Database, service: Instance, recovery: Recovery | None, fo
             try:
                 _await_connections(database, container)
                 notes = StagedNotes(logins=logins.set_logins(database.target, container, server_logins, former_user))
+            except (inside.ContainerStopped, ConnectionError):  # the connection is to the container's init
+                raise isolated.Exited from None
             except ManorError as error:
                 notes = StagedNotes(login_failure=str(error))
 
