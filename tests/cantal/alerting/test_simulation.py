@@ -8,7 +8,7 @@ import pytest
 from manor.cantal.alerting.alerts import Alert, RuleState, advance
 from manor.cantal.alerting.config import AlertsConfig
 from manor.cantal.alerting.failover import Replica
-from manor.cantal.alerting.outbox import Outbox, Policy
+from manor.cantal.alerting.outbox import WAITS_MAX, NotificationLog, Outbox, Policy
 from manor.cantal.alerting.rules import Rule
 from manor.cantal.alerting.service import is_settling
 from manor.cantal.fanout.cluster import Member
@@ -161,6 +161,24 @@ def test_after_random_faults_the_receiver_knows_the_truth(seed):
     cluster.run(150)
     assert cluster.messages[-1][1] == set(range(6)) - cluster.replicas.keys()
     assert cluster.run(60) == []
+
+
+@pytest.mark.parametrize("send_resolved", [True, False])
+@pytest.mark.parametrize("leader_is_stale", [True, False])
+def test_an_alert_that_only_a_stale_log_has_announced_is_sent_again(leader_is_stale, send_resolved):
+    alert = Alert((), 0, fired_at=0)
+    stale, current = NotificationLog({(): alert}, sent_at=1), NotificationLog(sent_at=2)
+    own, handed_over = (stale, current) if leader_is_stale else (current, stale)
+    own.merge(handed_over)
+    successor = NotificationLog()
+    successor.merge(own.shifted(0))
+    outbox, sent = Outbox(Policy(1, 1000, send_resolved), successor), []
+    for now in range(3, 100):
+        outbox.track({(): alert}, now)
+        if message := outbox.due(now):
+            outbox.delivered(message, now)
+            sent.append((now, message))
+    assert sent == [(3 + WAITS_MAX, [alert])]
 
 
 def test_for_and_keep_firing_for():

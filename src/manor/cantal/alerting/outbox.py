@@ -31,13 +31,20 @@ class NotificationLog(msgspec.Struct):
     unsent: Alerts = {}
     sent_at: float = -math.inf
     releases: AnnouncementLog | None = None
+    is_outdated: bool = False  # `announced` has alerts that the last message lacked
 
     def shifted(self, by_s: float) -> NotificationLog:
-        return NotificationLog(
-            shifted(self.announced, by_s), shifted(self.unsent, by_s), self.sent_at + by_s, self.releases
-        )
+        announced, unsent = shifted(self.announced, by_s), shifted(self.unsent, by_s)
+        return replace(self, announced=announced, unsent=unsent, sent_at=self.sent_at + by_s)
 
     def merge(self, other: NotificationLog) -> None:
+        """Add another agent's log.
+
+        The later message may have resolved an alert that only the earlier log has announced.
+        The receiver then needs another message, or it would not hear that this alert fires.
+        """
+        earlier, later = sorted((other, self), key=lambda log: log.sent_at)
+        self.is_outdated = later.is_outdated or not earlier.announced.keys() <= later.announced.keys()
         self.announced = other.announced | self.announced
         self.unsent = {key: one for key, one in (other.unsent | self.unsent).items() if key not in self.announced}
         self.sent_at = max(self.sent_at, other.sent_at)
@@ -52,6 +59,7 @@ class Outbox:
         self.log = log or NotificationLog()
         self.failures = 0
         self._retry_at = -math.inf
+        self._outdated_at = math.inf
 
     @property
     def is_failing(self) -> bool:
@@ -80,14 +88,17 @@ class Outbox:
             del log.announced[ended.pop()]
         ages = [now - alert.fired_at for alert in log.unsent.values() if alert.fired_at is not None]
         is_complete = ages and (max(ages) >= longest_s or (min(ages) >= policy.wait_s and not more_expected))
-        is_repeat = log.announced and now - log.sent_at >= policy.repeat_s
+        # A correction waits the longest time too, so that the rules are evaluated again first.
+        self._outdated_at = min(self._outdated_at, now) if log.is_outdated else math.inf
+        repeat_at = min(log.sent_at + policy.repeat_s, self._outdated_at + longest_s)
+        is_repeat = log.announced and now >= repeat_at
         if now < self._retry_at or not (is_complete or ended or is_repeat):
             return []
         known = (alert for alert in log.announced.values() if policy.send_resolved or alert.state == "firing")
         return [*log.unsent.values(), *known]
 
     def delivered(self, message: Sequence[Alert], now: float) -> None:
-        self.failures, self.log.sent_at = 0, now
+        self.failures, self.log.sent_at, self.log.is_outdated = 0, now, False
         for alert in message:
             self.log.unsent.pop(alert.labels, None)
             if alert.state == "firing":
