@@ -20,6 +20,7 @@ from manor.kernel import mounts
 from manor.kernel.files import remove_tree
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.image_store.layers import normalize_layer, walk_files
+from manor.vagga.image_store.store import locked
 from tests.vagga.oci_images import layer, write_layout
 from tests.vagga.projects import BUSY_PROGRAMS, ProjectFolder, copy_programs, make_tiny, processes_in
 from tests.waiting import wait_until
@@ -361,6 +362,19 @@ def test_a_forced_build_leaves_running_commands_alone(tiny: Tiny) -> None:
     assert not before.exists() and project.image("tiny").exists()
 
 
+@pytest.mark.parametrize("action", ["--old", "--everything"])
+def test_cleaning_keeps_an_image_that_its_build_is_about_to_link(tiny: Tiny, action: str) -> None:
+    project = tiny()
+    project.out("_build", "tiny")
+    image = project.image("tiny")
+    (project.root / ".vagga/tiny").unlink()
+    with locked(project.root / ".vagga/.versions/.tiny.lock"):
+        assert "1 kept because in use" in project.out("_clean", action)
+    assert image.exists()
+    project.out("_clean", action)
+    assert not image.exists()
+
+
 @pytest.mark.slow
 def test_a_file_that_a_step_makes_is_known_after_the_build(tiny: Tiny) -> None:
     project = tiny(steps="- !Sh 'echo made > /work/gen.txt'\n- !Depends gen.txt\n- !Sh 'cp /work/gen.txt /'")
@@ -379,7 +393,7 @@ def test_two_builders_of_one_image_build_it_once(tiny: Tiny) -> None:
         wait_until((project.root / "ran").exists)
         with project.start("_build", "tiny", stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as second:
             assert second.stderr is not None
-            assert b"waiting for another process that builds container `tiny`" in second.stderr.readline()
+            assert b"waiting for another process that builds or cleans container `tiny`" in second.stderr.readline()
             project.write("go", "")
             assert first.wait(timeout=60) == second.wait(timeout=60) == 0
     assert (project.root / "ran").read_text() == "x\n"

@@ -186,7 +186,7 @@ def _build_one(images: Images, name: str, how: BuildOptions, *, may_write: bool)
     `may_write`: the builds before it may have changed the project.
     """
     maps, store = images.maps(name), images.store
-    with exclusive_lock(store.versions / f".{name}.lock", f"builds {name_container(name)}"):
+    with exclusive_lock(store.build_lock(name), f"builds or cleans {name_container(name)}"):
         # Others were built meanwhile. The builder verifies what it copies, but a hit needs the files confirmed.
         images.forget_images()
         may_be_built = not how.is_needed_anyway and not images.needs_build(name)

@@ -204,13 +204,46 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     if not store.base.is_dir():
         print("nothing to remove")
         return 0
+    with _without_new_builds(images) as being_built:
+        status = _clean(images, actions, at_least_s, being_built, dry_run=dry_run, as_json=as_json)
+    if not dry_run:
+        remove_dangling_links(images)
+        for path in store.links.iterdir() if store.links.is_dir() else ():
+            if path.is_symlink() and not path.exists():
+                path.unlink(missing_ok=True)
+    return status
+
+
+@contextlib.contextmanager
+def _without_new_builds(images: Images) -> Iterator[set[str]]:
+    """Make new builds wait, and yield the containers that are being built.
+
+    Their new images look unused from the builder's exit until a link points to them.
+    """
+    being_built = set()
+    with contextlib.ExitStack() as locks:
+        for name in images.project.containers:
+            try:
+                locks.enter_context(locked(images.store.build_lock(name), wait=False))
+            except BlockingIOError:
+                being_built.add(name)
+            except OSError:
+                continue  # no build can take this lock either
+        yield being_built
+
+
+def _clean(
+    images: Images, actions: Sequence[str], at_least_s: float, being_built: set[str], *, dry_run: bool, as_json: bool
+) -> int:
+    store = images.store
     before = time.time() - at_least_s  # also protects what other processes create from now on
     wanted = [pair for action in actions for pair in _CHOICES[action](images)]
     reasons = {path: reason for path, reason in wanted if _used_at(path) < before}
     images.look_again()
-    kept = [path for path in reasons if is_in_use(path)]
+    unsettled = {image.directory for image in store.images() if image.name in being_built}
+    kept = [path for path in reasons if path in unsettled or is_in_use(path)]
     if "everything" in actions:
-        kept += _parts_in_use(store)
+        kept += unsettled.union(_parts_in_use(store))
     if kept and "everything" in actions:
         reasons = {path: "everything" for path in _parts(store) if path not in kept and path.name[0] != "."}
     else:
@@ -230,10 +263,6 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     failures = remove_paths(images, list(reasons))
     for failure in failures:
         print(notice(f"cannot remove {failure}"), file=sys.stderr)
-    remove_dangling_links(images)
-    for path in store.links.iterdir() if store.links.is_dir() else ():
-        if path.is_symlink() and not path.exists():
-            path.unlink(missing_ok=True)
     if not as_json:
         size = sum(one.size for one in doomed)
         in_use = f", {len(kept)} kept because in use" if kept else ""

@@ -156,6 +156,10 @@ class Store:
         """Look up an image by its key."""
         return self._image(name, self.versions / f"{name}.{key}")
 
+    def build_lock(self, name: str) -> Path:
+        """Return the file that is locked from the start of a container's build until its image is the current one."""
+        return self.versions / f".{name}.lock"
+
     def current(self, name: str) -> Image | None:
         """What `.vagga/NAME` points to."""
         return self._image(name, self.links / name, behind_root=True)
