@@ -587,3 +587,13 @@ def test_concurrent_starts_in_user_namespaces_lose_no_status_or_output(container
 
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(run, range(1000))) == [(number % 100, b"%d\n" % number) for number in range(1000)]
+
+
+def test_a_start_that_is_killed_while_its_ids_are_mapped_says_so(containers: Containers, monkeypatch) -> None:
+    def kill(pid, _ids):
+        os.kill(pid, signal.SIGKILL)
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
+    monkeypatch.setattr(launcher, "write_maps", kill)
+    with pytest.raises(LaunchFailed, match="it was killed while it started"):
+        containers.start(containers.plan("/bin/true"), LaunchOptions(ids=("0 0 1000\n", "0 0 1000\n")))

@@ -264,7 +264,10 @@ class _Descriptors:
             except OSError as error:
                 end(pid)
                 raise LaunchFailed(f"cannot map ids: {error.filename or ''}: {error.strerror}") from None
-            os.write(self._stage[3], b"1")
+            try:  # noqa: SIM105  # importing contextlib would delay every start
+                os.write(self._stage[3], b"1")
+            except BrokenPipeError:  # it was killed, which `_wait` reports
+                pass
 
     def leave(self) -> list[str]:
         """Return the arguments that make manor-init wait for `release_start`."""

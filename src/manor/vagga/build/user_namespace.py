@@ -170,7 +170,8 @@ def _outcome(work: Callable[[], Any]) -> _Message:
 
 
 def _send(line: socket.socket, message: _Message) -> None:
-    line.sendall(msgspec.json.encode(message) + b"\n")
+    with contextlib.suppress(BrokenPipeError):  # the other process has ended, which `_receive` reports
+        line.sendall(msgspec.json.encode(message) + b"\n")
 
 
 def _receive(line: socket.socket) -> _Message | None:
