@@ -369,10 +369,21 @@ def test_cleaning_keeps_an_image_that_its_build_is_about_to_link(tiny: Tiny, act
     image = project.image("tiny")
     (project.root / ".vagga/tiny").unlink()
     with locked(project.root / ".vagga/.versions/.tiny.lock"):
+        assert image.parent.name not in project.out("_clean", action, "--dry-run")
         assert "1 kept because in use" in project.out("_clean", action)
     assert image.exists()
     project.out("_clean", action)
     assert not image.exists()
+
+
+def test_a_dry_run_of_cleaning_creates_no_lock_file(tiny: Tiny) -> None:
+    project = tiny()
+    project.out("_build", "tiny")
+    project.out("_clean", "--old")
+    versions = project.root / ".vagga/.versions"
+    before = sorted(versions.iterdir())
+    project.out("_clean", "--everything", "--dry-run")
+    assert sorted(versions.iterdir()) == before
 
 
 @pytest.mark.slow

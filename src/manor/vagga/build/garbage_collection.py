@@ -31,6 +31,7 @@ from manor.vagga.image_store.store import (
     ImageMeta,
     Store,
     is_in_use,
+    is_locked,
     locked,
     rename_for_deletion,
 )
@@ -139,12 +140,17 @@ def remove_dangling_links(images: Images) -> None:
     """Remove symlinks to deleted images and layers, and their lock files."""
     store = images.store
     for directory in (store.versions, store.steps):
-        for path in directory.iterdir() if directory.is_dir() else ():
-            if path.is_symlink() and not path.exists():
-                path.unlink(missing_ok=True)
-            elif path.suffix == ".lock" and not os.path.lexists(path.with_name(path.stem[1:])):
+        _unlink_dangling(directory)
+        for path in _below(directory):
+            if path.suffix == ".lock" and not os.path.lexists(path.with_name(path.stem[1:])):
                 with contextlib.suppress(BlockingIOError), locked(path, wait=False):
                     path.unlink()
+
+
+def _unlink_dangling(directory: Path) -> None:
+    for path in _below(directory):
+        if path.is_symlink() and not path.exists():
+            path.unlink(missing_ok=True)
 
 
 def abandoned_stores() -> list[Path]:
@@ -204,13 +210,13 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     if not store.base.is_dir():
         print("nothing to remove")
         return 0
+    if dry_run:
+        being_built = {name for name in images.project.containers if is_locked(store.build_lock(name))}
+        return _clean(images, actions, at_least_s, being_built, dry_run=True, as_json=as_json)
     with _without_new_builds(images) as being_built:
-        status = _clean(images, actions, at_least_s, being_built, dry_run=dry_run, as_json=as_json)
-    if not dry_run:
-        remove_dangling_links(images)
-        for path in store.links.iterdir() if store.links.is_dir() else ():
-            if path.is_symlink() and not path.exists():
-                path.unlink(missing_ok=True)
+        status = _clean(images, actions, at_least_s, being_built, dry_run=False, as_json=as_json)
+    remove_dangling_links(images)
+    _unlink_dangling(store.links)
     return status
 
 

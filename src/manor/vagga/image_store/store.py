@@ -335,15 +335,20 @@ def _lock(path: Path, operation: int) -> int:
         os.close(fd)
 
 
-def is_in_use(directory: Path) -> bool:
-    """Whether a process holds the lock of an image, layer or temporary directory."""
-    if not (directory / LAST_USE).exists():
+def is_locked(path: Path) -> bool:
+    """Whether a process holds an flock on a file. A missing file is not created."""
+    if not path.exists():
         return False
     try:
-        with locked(directory / LAST_USE, wait=False):
+        with locked(path, wait=False):
             return False
     except BlockingIOError:
         return True
+
+
+def is_in_use(directory: Path) -> bool:
+    """Whether a process holds the lock of an image, layer or temporary directory."""
+    return is_locked(directory / LAST_USE)
 
 
 def rename_for_deletion(path: Path) -> Path:
