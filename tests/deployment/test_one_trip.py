@@ -13,6 +13,7 @@ from manor.deployment.execute.one_trip import start_in_one_trip
 from manor.deployment.execute.publish_release import publish_release
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
+from manor.deployment.release import Checked
 from manor.deployment.session import Session
 from manor.http.client import Call, Client
 from manor.http.pipelining import STOP_ON_FAILURE
@@ -109,7 +110,7 @@ def test_a_version_name_that_is_taken_does_not_start_the_other_release(site):
 
 def test_a_release_that_was_checked_against_another_does_not_start(site):
     running = site.version
-    assert not site.start(dataclasses.replace(site.build(), replaces=["v0"]))
+    assert not site.start(dataclasses.replace(site.build(), replaces=Checked(["v0"])))
     assert site.version == running
 
 

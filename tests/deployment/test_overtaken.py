@@ -1,28 +1,124 @@
 """A deployment that another one overtakes checks and plans again, against that release."""
 
 import pytest
+from msgspec.structs import replace
 
+from manor.delivery.origin import Origin, origin_of
 from manor.delivery.releases import encode_release
 from manor.deployment import deploy
+from manor.deployment.assemble import provenance
+from manor.deployment.assemble.checkout import Checkout
 from manor.deployment.execute import upload
+from manor.model.actions import Confirm
+from manor.verwalter.scheduler.roles.operator_actions import HANDLERS
 from tests.deployment.test_plan import kind, project  # noqa: F401 (fixtures)
+
+RESTART = "has been deployed meanwhile; checking this deployment against that"
+
+
+class Jobs:
+    """Deploys the project's present build as if it came from a commit, which is a number."""
+
+    def __init__(self, project, monkeypatch):  # noqa: F811
+        self._project = project
+        self._origin = None
+        releases = project.cluster._play.runtime["shop"]
+        monkeypatch.setattr(provenance, "read_checkout", lambda _: Checkout(self._origin))
+        monkeypatch.setattr(provenance, "fetch_origins", lambda *_: {v: origin_of(one) for v, one in releases.items()})
+
+    def deploy(self, commit, status=0, *, options="--strict", env_revision=0):
+        origin = Origin(deployer="ci", deployed_at=1, commit=str(commit), subject="work", committed_at=commit)
+        self._origin = replace(origin, env_revision=env_revision)
+        return self._project.manor(f"deploy --no-build {options}", status)
+
+    def confirm(self, commit):
+        """Act as another job that finds nothing to change."""
+        cluster = self._project.cluster
+        version = cluster.view().projects["shop"].version
+        confirmation = {"version": version, "deployer": "ann", "deployed_at": 1}
+        confirmation |= {"commit": str(commit), "subject": "revert", "committed_at": commit}
+        assert cluster.send_action({"role": "shop", "action": "confirm", "confirmation": confirmation})["ok"]
+
+    @property
+    def role(self):
+        return self._project.cluster.view().projects["shop"]
+
+
+@pytest.fixture
+def jobs(project, monkeypatch):  # noqa: F811
+    jobs = Jobs(project, monkeypatch)
+    jobs.deploy(1, options="--version v2")
+    return jobs
+
+
+def after_first_call(monkeypatch, module, step, then):
+    def call(*arguments, **keywords):
+        monkeypatch.setattr(module, step, original)
+        result = original(*arguments, **keywords)
+        then()
+        return result
+
+    original = getattr(module, step)
+    monkeypatch.setattr(module, step, call)
 
 
 @pytest.mark.parametrize(
     ("module", "step"), [(deploy, "check_provenance"), (upload, "deliver_all")], ids=["in the build", "in the upload"]
 )
 def test_it_starts_over(project, monkeypatch, module, step):  # noqa: F811
-    def overtaken(*arguments, **keywords):
-        monkeypatch.setattr(module, step, original)
-        result = original(*arguments, **keywords)
+    def overtake():
         project.cluster._play.runtime["shop"]["v3"] = next(iter(project.cluster._play.runtime["shop"].values()))
         project.cluster._releases.put("shop", "v3", encode_release(project.cluster._play.runtime["shop"]["v3"]))
         assert project.cluster.send_action({"role": "shop", "action": "start_update", "version": "v3"})["ok"]
-        return result
 
-    original = getattr(module, step)
-    monkeypatch.setattr(module, step, overtaken)
+    after_first_call(monkeypatch, module, step, overtake)
     output = project.manor("deploy --version v2")
-    assert output.count("shop: v3 has been deployed meanwhile; checking this deployment against that") == 1
+    assert output.count(f"shop: v3 {RESTART}") == 1
     assert "v3" in project.cluster.changes[-1]["replaces"]
     assert project.cluster.view().projects["shop"].version == "v2"
+
+
+def test_a_reverted_commit_is_refused_although_the_revert_changed_nothing(project, jobs):  # noqa: F811
+    assert "nothing has changed" in jobs.deploy(3)
+    project.build()
+    assert "runs the commit 3 (work)" in jobs.deploy(2, status=1)
+    assert jobs.role.version == "v2"
+    jobs.deploy(4, options="--strict --version v4")
+    assert jobs.role.version == "v4"
+    assert "runs the commit 4 (work)" in jobs.deploy(3, status=1)
+
+
+@pytest.mark.parametrize(
+    ("module", "step"), [(deploy, "read_projects_ahead"), (upload, "deliver_all")], ids=["build", "upload"]
+)
+def test_a_deployment_without_a_change_overtakes_too(project, jobs, monkeypatch, module, step):  # noqa: F811
+    project.build()
+    after_first_call(monkeypatch, module, step, lambda: jobs.confirm(3))
+    output = jobs.deploy(2, status=1)
+    assert RESTART in output and "runs the commit 3 (revert), deployed by ann" in output
+    assert jobs.role.version == "v2"
+
+
+def test_of_two_deployments_without_a_change_the_newer_commit_is_remembered(jobs, monkeypatch):
+    after_first_call(monkeypatch, deploy, "confirm_plans", lambda: jobs.confirm(3))
+    assert RESTART in jobs.deploy(2, status=1)
+    assert jobs.role.confirmation.commit == "3"
+
+
+def test_only_another_commit_or_other_stored_variables_are_sent(project, jobs):  # noqa: F811
+    def actions(commit, **keywords):
+        jobs.deploy(commit, **keywords)
+        return [change["action"] for change in project.cluster.changes]
+
+    assert actions(1) == []
+    assert actions(2, options="--dry-run") == []
+    assert actions(2) == ["confirm"]
+    assert actions(2) == []
+    assert actions(2, env_revision=7) == ["confirm"]
+    assert actions(2, env_revision=7) == []
+
+
+def test_an_older_scheduler_may_refuse_the_confirmation(jobs, monkeypatch):
+    monkeypatch.delitem(HANDLERS, Confirm)
+    assert "nothing has changed" in jobs.deploy(2)
+    assert jobs.role.confirmation is None

@@ -1,6 +1,8 @@
 """`manor env` on real nodes: a fresh clone, concurrent writers, a node that was down, key rotation and the backup."""
 
+import contextlib
 import json
+import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
@@ -30,6 +32,22 @@ secrets:
 """
 PASSWORD, API_KEY = "pw-5e1c07a9d2", "key-b83f61c4e0"
 ENV_FILE = "/var/lib/verwalter/env.sealed"
+
+
+@contextlib.contextmanager
+def suspended_deployment(computer, login):
+    """Hold a deployment once it has read the variables. It goes on after the block, and then has its `output`."""
+    words = ["manor", "deploy", "--strict", *login.split()]
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(words, cwd=computer.directory, env=computer.environment, text=True, **streams) as job:
+        assert any("using the cluster's" in line for line in job.stdout)
+        job.send_signal(signal.SIGSTOP)
+        try:
+            yield job
+        finally:
+            job.send_signal(signal.SIGCONT)
+        job.output = job.stdout.read()
+    assert job.returncode == 0, job.output
 
 
 @pytest.mark.slow
@@ -80,6 +98,16 @@ def test_the_cluster_keeps_a_projects_variables(tmp_path):
         assert (clone.directory / "api.key").read_text() == API_KEY
         shown = ann.run("manor exec web sh -c 'echo $URL; cat /run/secrets/api_key' < /dev/null").stdout
         assert shown.split() == [f"db://{PASSWORD}@db", API_KEY]
+
+        # A slow job does not deploy a value that has been corrected, although the correction changed nothing.
+        ann.run("echo wrong | manor env set PASSWORD")
+        with suspended_deployment(clone, login) as slow_job:
+            ann.run(f"echo {PASSWORD} | manor env set PASSWORD")
+            assert "nothing has changed" in ann.manor("deploy").stdout
+        assert "has been deployed meanwhile" in slow_job.output and "nothing has changed" in slow_job.output
+        assert ann.run("manor exec web sh -c 'echo $PASSWORD' < /dev/null").stdout.split() == [PASSWORD]
+
+        assert "unknown or expired token" in clone.run(f"MANOR_TOKEN=ci.wrong manor deploy {login}", status=5).stderr
         clone.run("sed -i /x-manor/d compose.yaml")
         assert "runs with the cluster's variables" in clone.run(f"manor deploy --strict {login}", status=1).stdout
 

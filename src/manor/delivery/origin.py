@@ -39,6 +39,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         merged_files: the Compose files after the first, in order and relative to the project.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
         has_stored_env: its private files were those that `manor env` keeps in the cluster.
+        env_revision: the revision of those files.
         variables: where those of a Compose project came from. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
         new_values: by service, the variables and secret files with a value that the release before did not have.
@@ -60,6 +61,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     merged_files: list[str] = []
     env_files: list[str] | None = None
     has_stored_env: bool = False
+    env_revision: int = 0
     variables: list[VariableSource] | None = None
     guarantees: str | None = None
     new_values: dict[str, list[str]] = {}

@@ -11,7 +11,13 @@ from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.kept_images import keep_running_images
-from manor.deployment.assemble.provenance import Provenance, check_provenance, check_uncommitted, record_origin
+from manor.deployment.assemble.provenance import (
+    Provenance,
+    check_provenance,
+    check_uncommitted,
+    is_new_source,
+    record_origin,
+)
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
 from manor.deployment.execute.executor import deliver_releases, execute_plans
 from manor.deployment.findings import Review
@@ -20,9 +26,10 @@ from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
-from manor.deployment.release import BuiltRelease, Overtaken
+from manor.deployment.release import BuiltRelease, Checked, Overtaken
 from manor.deployment.session import Session
 from manor.findings import Finding
+from manor.model.responses import RoleInfo
 
 Compiled = TypeVar("Compiled")
 _RESTARTS_MAX: Final = 5
@@ -46,12 +53,12 @@ def _deploy(
 ) -> dict[str, str]:
     connection = session.connection
     review = Review.of(options, session.note, is_deployment=True)
+    checked_against = {name: _fetch_checked(connection, name) for name in project.names}
 
     # The workspace holds the lock on the generated files, and a build on a node, until the images are delivered.
     with ExitStack() as workspace:
         # Compile, and refuse at once what needs no images to tell, because a build may take minutes.
         compiled = project.compile(session, review, workspace)
-        checked_against = {name: _versions_in_force(connection, name) for name in project.names}
         for name in project.names:
             check_role_version(name, options.version or "v1")
         if options.backup and not options.dry_run:
@@ -83,6 +90,11 @@ def _deploy(
             return {}
 
         # Execute.
+        for change, plan in zip(changes, plans, strict=True):
+            if plan.release is None and is_new_source(provenance, plan.project, change.role):
+                from manor.deployment.execute.confirmations import confirm_release
+
+                confirm_release(connection, plan.project, change.role, provenance.origin, checked_against[plan.project])
         if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
             data.back_up(changing)
         plans = deliver_releases(session, plans, options.version, options.allow_empty)
@@ -96,17 +108,22 @@ def _deploy(
     return new_versions(plans)
 
 
-def _versions_in_force(connection: Connection, name: str) -> list[str]:
-    """Return the version that runs or is rolled out, and those that a rollback would bring back."""
+def _fetch_checked(connection: Connection, name: str) -> Checked:
     role = fetch_role(connection, name)
-    return sorted(filter(None, {role.destination, role.version, role.rollback_to or None}))
+    versions = sorted(filter(None, {role.destination, role.version, role.rollback_to or None}))
+    return Checked(versions, 0 if role.confirmation is None else role.confirmation.number)
 
 
 def _compare(connection: Connection, release: BuiltRelease, options: DeployOptions) -> Change:
     role = fetch_role(connection, release.name)
-    if role.destination is not None and role.destination not in (release.replaces or ()):
+    if role.destination is not None and _is_overtaken(role, release.replaces or Checked([])):
         raise Overtaken(release.name, role.destination)
     return deployment_of(connection, release, role, release.orphans, dry_run=options.dry_run)
+
+
+def _is_overtaken(role: RoleInfo, checked: Checked) -> bool:
+    is_confirmed_since = role.confirmation is not None and role.confirmation.number != checked.last_confirmation
+    return is_confirmed_since or role.destination not in checked.versions
 
 
 class Deployable(Protocol[Compiled]):

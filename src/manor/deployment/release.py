@@ -28,10 +28,17 @@ class DeployFailed(ManorError):
 
 
 class Overtaken(ManorError):
-    """Another release has come into force since a deployment checked its own."""
+    """There has been another deployment since this one made its checks."""
 
     def __init__(self, project: str, version: str) -> None:
         super().__init__(f"{project}: {version} has been deployed meanwhile")
+
+
+class Checked(NamedTuple):
+    """What the leader knew of earlier deployments when this one made its checks."""
+
+    versions: list[str]  # the one that runs or is rolled out, and those that a rollback would bring back
+    last_confirmation: int = 0
 
 
 class BuiltService(NamedTuple):
@@ -69,8 +76,8 @@ class BuiltRelease:
     orphans: Sequence[str] = ()  # services that it keeps, although the Compose file no longer has them
     _sources: dict[Path, Source] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[tuple[Path, str], Document[ContainerConfig]] = field(default_factory=dict, repr=False, compare=False)
-    # The versions that it was checked against. None stands for any.
-    replaces: Sequence[str] | None = field(default=None, kw_only=True)
+    # What it was checked against. None stands for anything.
+    replaces: Checked | None = field(default=None, kw_only=True)
     # Those of its images that no service uses; see `assemble/kept_images.py`.
     unused_images: Collection[str] = field(default=(), kw_only=True)
 

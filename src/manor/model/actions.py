@@ -13,6 +13,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from manor.model.confirmation import Confirmation
 from manor.model.documents import convert_leniently
 from manor.model.responses import Ok
 
@@ -42,7 +43,7 @@ class ActionResult(Ok, frozen=True, kw_only=True):
     hazards: list[str] | UnsetType = UNSET
     # For `claim_run`: the id of the run that is in the way.
     running: str | UnsetType = UNSET
-    # For `start_update`: the version that its `replaces` lacks.
+    # For `start_update` and `confirm`: the version of a deployment that the caller has not seen.
     overtaken_by: str | UnsetType = UNSET
 
 
@@ -67,6 +68,16 @@ class StartUpdate(VersionChange, frozen=True, kw_only=True, tag="start_update"):
     version: str | None
     # The versions that the caller has checked this one against. Any other that runs or is rolled out refuses it.
     replaces: list[str] | UnsetType = UNSET
+    # The `number` of the last confirmation that the caller has seen, or 0. Any other refuses it.
+    last_confirmation: int | UnsetType = UNSET
+
+
+class Confirm(Action, frozen=True, kw_only=True, tag="confirm"):
+    """Record a deployment without a change. Another one that came first refuses it, as it does a `StartUpdate`."""
+
+    confirmation: Confirmation
+    replaces: list[str] | UnsetType = UNSET
+    last_confirmation: int | UnsetType = UNSET
 
 
 class ForceVersion(VersionChange, frozen=True, kw_only=True, tag="force_version"):

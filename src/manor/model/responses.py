@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from manor.model.confirmation import Confirmation
 from manor.model.reports import NodeReport
 from manor.model.verdict import Verdict
 from manor.model.volume_wait import VolumeWait
@@ -376,6 +377,7 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
     verdict: Verdict | None = None  # on the latest release that was watched
+    confirmation: Confirmation | None = None  # the latest
     jobs: dict[str, JobInfo] = {}
     up_timeout_s: float | None = None  # its `up-timeout`, if that is longer than the default
     restart_error: str | None = None  # why the last restart was rolled back

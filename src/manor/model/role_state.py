@@ -18,6 +18,7 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 
 from manor.model.allowed_domains import DomainAllowance
+from manor.model.confirmation import Confirmation
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
 from manor.model.release import UpdateWatch
@@ -429,6 +430,7 @@ class RoleState(_State, kw_only=True):
     # The versions that were rolled back. An operator has acknowledged the failures before `dismissed_ts`.
     failed: dict[str, Failure] = {}
     dismissed_ts: int = 0
+    confirmation: Confirmation | None = None  # the latest
 
     # An operator's override of automatic updates, with its time.
     auto_update: tuple[bool, int] | None = None
@@ -619,6 +621,11 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         version=chosen.version if update is None else base.version,
         version_ts=chosen.version_ts,
         dismissed_ts=max(state.dismissed_ts for state in every),
+        confirmation=max(
+            (state.confirmation for state in every if state.confirmation),
+            key=lambda one: (one.number, one.deployed_at),
+            default=None,
+        ),
         served=any(state.served for state in every),
         update=update,
         failed=_best((state.failed for state in current), lambda one: (one.ts, one.reason)),

@@ -123,6 +123,14 @@ def test_receipts_do_not_accumulate(play):
     assert len(state(play)["receipts"]) == RECEIPTS_MAX
 
 
+def test_a_confirmation_outlasts_its_leader_and_refuses_whoever_has_not_seen_it(play):
+    confirm = {"action": "confirm", "confirmation": {"version": "v1", "deployer": "ci", "deployed_at": 1}}
+    assert send_to_a_replaced_leader(play, confirm)[0]["ok"]
+    assert send(play, confirm | {"last_confirmation": 0}, "second")["overtaken_by"] == "v1"
+    assert send(play, confirm | {"last_confirmation": 1}, "third")["ok"]
+    assert play.schedule["roles"]["site"]["confirmation"]["number"] == 2
+
+
 def test_a_run_starts_only_once_a_majority_has_its_receipt(play):
     run_id = send(play, RUN)["message"]
     assert play.schedule["jobs"] == {}

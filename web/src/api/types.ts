@@ -170,6 +170,17 @@ export type CommandContainer = {
   job?: string | null
 }
 
+export type Confirmation = {
+  version: string
+  deployer: string
+  deployed_at: number
+  commit?: string | null
+  subject?: string | null
+  committed_at?: number | null
+  env_revision?: number
+  number?: number
+}
+
 export type ContinuousBackup = {
   spans?: Array<RestorableSpan>
   is_wal?: boolean
@@ -630,6 +641,7 @@ export type Origin = {
   merged_files?: Array<string>
   env_files?: Array<string> | null
   has_stored_env?: boolean
+  env_revision?: number
   variables?: Array<VariableSource> | null
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
@@ -804,6 +816,7 @@ export type RoleInfo = {
   missing_daemons: Record<string, string>
   update: Update | null
   verdict: Verdict | null
+  confirmation: Confirmation | null
   jobs: Record<string, JobInfo>
   up_timeout_s: number | null
   restart_error: string | null

@@ -100,6 +100,8 @@ class Compilation(ComposeSource, frozen=True):
     nodes_without_lock: Sequence[str] = ()
     # What was said about volumes before the build, and is not repeated after it.
     announced: Sequence[Finding] = ()
+    # The revision of the files that the cluster keeps for the project, if it uses those.
+    env_revision: int = 0
     # Waits for git, which runs meanwhile.
     await_checkout: Callable[[], Checkout | None] = lambda: None
 

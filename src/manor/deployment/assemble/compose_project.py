@@ -108,7 +108,9 @@ class ComposeProject(Struct, frozen=True):
         origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
         return replace(
             found,
-            origin=replace(origin, has_stored_env=project.file_source is not from_disk),
+            origin=replace(
+                origin, has_stored_env=project.file_source is not from_disk, env_revision=compiled.env_revision
+            ),
             root=compiled.root,
             volumes=compiled.native.volumes,
             is_named=bool(options.project_name),
@@ -139,10 +141,14 @@ def prepare_build(
     connection: Connection, source: ComposeSource, present: RoleInfo, version: str | None, review: Review
 ) -> Compilation:
     """Compile for this cluster, and write the files to build from. `present` is the role, running `version`."""
+    env_revision = 0
     if source.project.wants_stored_env:
         from manor.deployment.assemble.stored_source import load_with_stored_env
+        from manor.deployment.stored_env import fetch_env
 
-        source = load_with_stored_env(connection, source, review)
+        env = fetch_env(connection, source.name)
+        env_revision = env.revision
+        source = load_with_stored_env(env, source, review)
     default = fetch_default_sandbox(connection)
     if default.public_key is None or not (default.roles_from_releases or present != RoleInfo()):
         compile_source(source, recall_facts(source), review)  # errors in the file come first
@@ -168,7 +174,7 @@ def prepare_build(
     if compiled.kept_orphans:
         review.report(check_routes_of_orphans(source.name, compiled.native.spec.role or {}, compiled.kept_orphans))
     build_credentials(compiled.project).export()
-    return replace(compiled, announced=announced)
+    return replace(compiled, announced=announced, env_revision=env_revision)
 
 
 def _write_records(compiled: Compilation) -> None:

@@ -18,6 +18,7 @@ from manor.deployment.assemble.checkout import Checkout, changes_below, commits_
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
+from manor.model.responses import RoleInfo
 from manor.vagga.image_store.location import find_store
 
 
@@ -79,12 +80,35 @@ def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
         yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
 
 
+def is_new_source(provenance: Provenance, name: str, role: RoleInfo) -> bool:
+    """Return whether the running release was last deployed from another commit, or with other stored variables."""
+    ours, theirs = provenance.origin, _latest_origin(provenance, name, role, role.destination)
+    return theirs is not None and (ours.commit, ours.env_revision) != (theirs.commit, theirs.env_revision)
+
+
+def _latest_origin(provenance: Provenance, name: str, role: RoleInfo, version: str | None) -> Origin | None:
+    """Return where a release was last deployed from. That deployment may have found it running already."""
+    origin = (provenance.deployed[name] or {}).get(version or "")
+    latest = role.confirmation
+    if origin is None or latest is None or latest.version != version:
+        return origin
+    return replace(
+        origin,
+        deployer=latest.deployer,
+        deployed_at=latest.deployed_at,
+        commit=latest.commit,
+        subject=latest.subject,
+        committed_at=latest.committed_at,
+        env_revision=latest.env_revision,
+    )
+
+
 def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
     role = fetch_role(connection, name)
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
     removed = role.newest_version if provenance.volumes else None
-    theirs = (provenance.deployed[name] or {}).get(running or removed or "")
+    theirs = _latest_origin(provenance, name, role, running or removed)
     if theirs is None:
         return
     ours = provenance.origin

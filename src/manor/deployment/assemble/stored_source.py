@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from manor.client.connection import Connection
 from manor.compose.images import project_root
 from manor.compose.parser.model import Diagnostics
 from manor.compose.stored_files import Checkout, StoredFiles
@@ -10,15 +9,14 @@ from manor.config.errors import visible
 from manor.deployment.assemble.compilation import ComposeSource, selection_of
 from manor.deployment.findings import Review
 from manor.deployment.release import DeployFailed
-from manor.deployment.stored_env import fetch_env
 from manor.findings import Finding, Severity
+from manor.model.stored_env import ProjectEnv
 
 
-def load_with_stored_env(connection: Connection, source: ComposeSource, review: Review) -> ComposeSource:
+def load_with_stored_env(env: ProjectEnv, source: ComposeSource, review: Review) -> ComposeSource:
     """Return the project as every clone of it sees it, and report what is left unused. Raises ManorError."""
     name, options = source.name, source.options
     push = f"manor env push -p {name}"
-    env = fetch_env(connection, name)
     if options.env_file:
         if env.live:  # a push would replace them, and the file may be another environment's
             remedy = "leave it out, and if the file is for another environment, select that with -p"

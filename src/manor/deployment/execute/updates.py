@@ -17,7 +17,7 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting, to_stderr
 from manor.delivery.progress import Display
-from manor.deployment.release import BuiltRelease, DeployFailed, Overtaken
+from manor.deployment.release import BuiltRelease, Checked, DeployFailed, Overtaken
 from manor.http.client import Client, Refused
 from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
 from manor.model.responses import Phase, RoleInfo, Update
@@ -90,7 +90,7 @@ def start_update(
     version: str,
     display: Display,
     allow_empty: Sequence[str] = (),
-    replaces: Sequence[str] | None = None,
+    replaces: Checked | None = None,
 ) -> None:
     apply_action(connection, update_action(role, version, allow_empty, replaces))
     announce_update(role, version, display)
@@ -100,9 +100,11 @@ def announce_update(role: str, version: str, display: Display) -> None:
     display.node(role, f"starting the update to {version}")
 
 
-def update_action(role: str, version: str, allow_empty: Sequence[str], replaces: Sequence[str] | None) -> StartUpdate:
-    checked = msgspec.UNSET if replaces is None else list(replaces)
-    return StartUpdate(role=role, version=version, allow_empty=list(allow_empty), replaces=checked)
+def update_action(role: str, version: str, allow_empty: Sequence[str], replaces: Checked | None) -> StartUpdate:
+    action = StartUpdate(role=role, version=version, allow_empty=list(allow_empty))
+    if replaces is None:
+        return action
+    return msgspec.structs.replace(action, replaces=replaces.versions, last_confirmation=replaces.last_confirmation)
 
 
 def permit_empty(connection: Connection, role: str, version: str, services: Sequence[str]) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 from manor.compatibility.retired import release_readers
 from manor.compatibility.retired.deployment import forms
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import BuiltRelease
+from manor.deployment.release import BuiltRelease, Checked
 from manor.model.release import ReleaseSpec
 
 
@@ -38,7 +38,7 @@ class Release:
     orphans: Sequence[str] = ()
     _sources: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
     _configs: dict[Any, Any] = field(default_factory=dict, repr=False, compare=False)
-    replaces: Sequence[str] | None = field(default=None, kw_only=True)
+    replaces: Checked | None = field(default=None, kw_only=True)
     unused_images: Collection[str] = field(default=(), kw_only=True)
 
     compose = property(lambda self: self.explain)

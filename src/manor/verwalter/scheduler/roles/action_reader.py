@@ -26,6 +26,8 @@ _EXPECTED: Final = {
     "accepted_hazards": "a list: empty, or the `hazards` of an earlier response",
     "allow_empty": "a list of daemons",
     "args": "a list of strings",
+    "confirmation": "an object with a `version`, a `deployer` and a `deployed_at`",
+    "last_confirmation": "a whole number",
     "counts": 'an object such as {"web": 3, "worker": "auto"}',
     "domain": "a domain in lower case, without a wildcard",
     "on": "true or false",

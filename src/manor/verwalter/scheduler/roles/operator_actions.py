@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from manor.model import actions
 from manor.model.allowed_domains import DomainAllowance
@@ -72,11 +73,27 @@ def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
     return []
 
 
-def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
-    version, state = _usable(role, action.version), role.state
-    destination = role.incoming_version or state.version
+def _refuse_overtaken(role: RoleRound, action: actions.StartUpdate | actions.Confirm, version: str) -> None:
+    """Refuse a deployment of `version` if there has been another since the caller's checks."""
+    destination = role.incoming_version or role.state.version
     if action.replaces is not UNSET and destination not in (*action.replaces, version):
         raise Overtaken(destination)
+    confirmation = role.state.confirmation
+    if confirmation is not None and action.last_confirmation not in (UNSET, confirmation.number):
+        raise Overtaken(confirmation.version)
+
+
+def _confirm(role: RoleRound, action: actions.Confirm) -> str:
+    version, state = _usable(role, action.confirmation.version), role.state
+    _refuse_overtaken(role, action, version)
+    earlier = 0 if state.confirmation is None else state.confirmation.number
+    state.confirmation = replace(action.confirmation, number=earlier + 1)
+    return f"{version} is deployed again, without a change"
+
+
+def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
+    version, state = _usable(role, action.version), role.state
+    _refuse_overtaken(role, action, version)
     _end_lingering_update(role)
     _supersede_failed_update(role, version)
     if state.update is not None and slots.has_served(role):
@@ -381,6 +398,7 @@ HANDLERS: dict[type[actions.Action], Callable[[RoleRound, Any], str]] = {
     actions.Rollback: _rollback,
     actions.ObserveData: _observe_data,
     actions.Dismiss: _dismiss,
+    actions.Confirm: _confirm,
     actions.AllowEmpty: _allow_empty,
     actions.Proceed: _proceed,
     actions.AutoUpdate: _auto_update,

@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from manor.delivery.project_section import PROJECT_KEY
 from manor.model import responses
+from manor.model.confirmation import Confirmation
 from manor.model.data_observation import DataRequest
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
@@ -80,6 +81,7 @@ class _Details(RolePart, frozen=True, kw_only=True):
     up_timeout_s: float | None
     bad_versions: dict[str, str]
     failed_versions: dict[str, responses.FailedVersion]
+    confirmation: Confirmation | None
     unplaced_reasons: dict[str, str]
     volume_waits: dict[str, VolumeWait]
     missing_daemons: dict[str, str]
@@ -187,6 +189,7 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
         up_timeout_s=up_timeout_s if up_timeout_s > Update().up_timeout else None,
         bad_versions=dict(role.releases.bad),
         failed_versions={version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
+        confirmation=state.confirmation,
         unplaced_reasons={key: _why_unplaced(result) for key, result in placed.items() if result.unplaced},
         per_node=sorted(role.hosts),
         volume_waits={
