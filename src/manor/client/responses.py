@@ -48,7 +48,7 @@ class Responses:
         with contextlib.suppress(ClientError):
             answers = replace(self._agent, answer_within_s=QUICK_S).ask_all(calls)
             for call, answer in zip(calls, answers, strict=False):
-                if answer.status == 200:
+                if answer.status in (200, 401):  # to repeat a wrong token would lock it out
                     self._answers[call.path] = now(), answer
 
     def clear(self) -> None:
