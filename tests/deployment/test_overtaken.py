@@ -13,6 +13,7 @@ from manor.model.actions import Confirm
 from manor.verwalter.scheduler.roles.operator_actions import HANDLERS
 from tests.deployment.test_plan import kind, project  # noqa: F401 (fixtures)
 
+SKIPPED = "was deployed from a later commit, which changed nothing"
 RESTART = "has been deployed meanwhile; checking this deployment against that"
 
 
@@ -26,18 +27,19 @@ class Jobs:
         monkeypatch.setattr(provenance, "read_checkout", lambda _: Checkout(self._origin))
         monkeypatch.setattr(provenance, "fetch_origins", lambda *_: {v: origin_of(one) for v, one in releases.items()})
 
-    def deploy(self, commit, status=0, *, options="--strict", env_revision=0):
-        origin = Origin(deployer="ci", deployed_at=1, commit=str(commit), subject="work", committed_at=commit)
+    def deploy(self, commit, status=0, *, options="--strict", env_revision=0, after=None):
+        """`after` lists the commits before it, by default all lower numbers."""
+        ancestors = list(map(str, range(commit) if after is None else after))
+        origin = Origin(deployer="ci", deployed_at=1, commit=str(commit), committed_at=commit, ancestors=ancestors)
         self._origin = replace(origin, env_revision=env_revision)
         return self._project.manor(f"deploy --no-build {options}", status)
 
-    def confirm(self, commit):
-        """Act as another job that finds nothing to change."""
-        cluster = self._project.cluster
-        version = cluster.view().projects["shop"].version
-        confirmation = {"version": version, "deployer": "ann", "deployed_at": 1}
-        confirmation |= {"commit": str(commit), "subject": "revert", "committed_at": commit}
-        assert cluster.send_action({"role": "shop", "action": "confirm", "confirmation": confirmation})["ok"]
+    def revert(self):
+        """Act as the job of commit 3, which reverts 2 and so finds nothing to change."""
+        confirmation = {"version": "v2", "commit": "3", "skipped": ["2"]}
+        assert self._project.cluster.send_action({"role": "shop", "action": "confirm", "confirmation": confirmation})[
+            "ok"
+        ]
 
     @property
     def role(self):
@@ -81,11 +83,11 @@ def test_it_starts_over(project, monkeypatch, module, step):  # noqa: F811
 def test_a_reverted_commit_is_refused_although_the_revert_changed_nothing(project, jobs):  # noqa: F811
     assert "nothing has changed" in jobs.deploy(3)
     project.build()
-    assert "runs the commit 3 (work)" in jobs.deploy(2, status=1)
+    assert SKIPPED in jobs.deploy(2, status=1)
     assert jobs.role.version == "v2"
     jobs.deploy(4, options="--strict --version v4")
     assert jobs.role.version == "v4"
-    assert "runs the commit 4 (work)" in jobs.deploy(3, status=1)
+    assert "runs the commit 4" in jobs.deploy(3, status=1)
 
 
 @pytest.mark.parametrize(
@@ -93,16 +95,31 @@ def test_a_reverted_commit_is_refused_although_the_revert_changed_nothing(projec
 )
 def test_a_deployment_without_a_change_overtakes_too(project, jobs, monkeypatch, module, step):  # noqa: F811
     project.build()
-    after_first_call(monkeypatch, module, step, lambda: jobs.confirm(3))
+    after_first_call(monkeypatch, module, step, jobs.revert)
     output = jobs.deploy(2, status=1)
-    assert RESTART in output and "runs the commit 3 (revert), deployed by ann" in output
+    assert RESTART in output and SKIPPED in output
     assert jobs.role.version == "v2"
 
 
 def test_of_two_deployments_without_a_change_the_newer_commit_is_remembered(jobs, monkeypatch):
-    after_first_call(monkeypatch, deploy, "confirm_plans", lambda: jobs.confirm(3))
+    after_first_call(monkeypatch, deploy, "confirm_plans", jobs.revert)
     assert RESTART in jobs.deploy(2, status=1)
     assert jobs.role.confirmation.commit == "3"
+
+
+@pytest.mark.parametrize(("commit", "after"), [(1, [0]), (9, [0, 1])], ids=["the release's commit", "a branch"])
+def test_another_deployment_without_a_change_keeps_it_refused(project, jobs, commit, after):  # noqa: F811
+    jobs.deploy(3)
+    assert "nothing has changed" in jobs.deploy(commit, after=after)
+    project.build()
+    assert SKIPPED in jobs.deploy(2, status=1)
+
+
+def test_a_later_branch_without_a_change_blocks_nothing(project, jobs):  # noqa: F811
+    assert "nothing has changed" in jobs.deploy(9, after=[0, 1])
+    project.build()
+    jobs.deploy(2, options="--strict --version v3")
+    assert jobs.role.version == "v3"
 
 
 def test_only_another_commit_or_other_stored_variables_are_sent(project, jobs):  # noqa: F811

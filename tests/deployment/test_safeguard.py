@@ -189,6 +189,14 @@ def test_an_older_commit(acme, tmp_path):
     assert "(fix a leak)" in warning and "would undo 2 commits" in warning
 
 
+@pytest.mark.parametrize("day", [4, 5], ids=["a wrong clock", "the same second"])
+def test_an_older_commit_whose_clone_lacks_the_newer_one_whatever_their_dates(acme, tmp_path, day):
+    git(tmp_path, "clone", "acme", "job")
+    git(tmp_path / "job", "remote", "set-url", "origin", ACME)
+    commit(acme, "revert the fix", day)
+    assert "this checkout is older" in Cluster(acme).check(tmp_path / "job")
+
+
 def test_the_remedy_for_an_older_commit_passes_strict(acme, tmp_path):
     git(acme, "remote", "set-url", "origin", acme)
     git(tmp_path, "clone", acme, "clone")

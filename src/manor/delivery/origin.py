@@ -8,6 +8,8 @@ from typing import Any, Final
 import msgspec
 
 ORIGIN: Final = "origin"
+ANCESTORS_MAX: Final = 50
+SHORT_ID_CHARACTERS: Final = 12
 
 
 class VariableSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -32,6 +34,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         deployed_at, committed_at: ms since 1970.
         repository: the remote's URL, without credentials.
         directory: the project's place in the repository; empty at its top.
+        ancestors: the short ids of the last commits before `commit`, for a clone that lacks it.
         dirty: the repository had uncommitted changes or new files.
         holds_connections: its manor makes connections wait during a pause, so this release gets that by default.
         root_commit: the first commit, which identifies a repository without a remote.
@@ -54,6 +57,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     commit: str | None = None
     subject: str | None = None
     committed_at: int | None = None
+    ancestors: list[str] = []
     dirty: bool = False
     holds_connections: bool = False
     root_commit: str | None = None
@@ -66,6 +70,10 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     guarantees: str | None = None
     new_values: dict[str, list[str]] = {}
     image_inputs: dict[str, str] = {}
+
+    @property
+    def short_id(self) -> str | None:
+        return self.commit and self.commit[:SHORT_ID_CHARACTERS]
 
 
 def origin_of(release: Mapping[str, Any]) -> Origin | None:

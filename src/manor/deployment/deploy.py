@@ -15,7 +15,7 @@ from manor.deployment.assemble.provenance import (
     Provenance,
     check_provenance,
     check_uncommitted,
-    is_new_source,
+    confirmation_of,
     record_origin,
 )
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
@@ -91,10 +91,10 @@ def _deploy(
 
         # Execute.
         for change, plan in zip(changes, plans, strict=True):
-            if plan.release is None and is_new_source(provenance, plan.project, change.role):
-                from manor.deployment.execute.confirmations import confirm_release
+            if plan.release is None and (confirmation := confirmation_of(provenance, plan.project, change.role)):
+                from manor.deployment.execute.updates import confirm_release
 
-                confirm_release(connection, plan.project, change.role, provenance.origin, checked_against[plan.project])
+                confirm_release(connection, plan.project, change.role, confirmation, checked_against[plan.project])
         if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
             data.back_up(changing)
         plans = deliver_releases(session, plans, options.version, options.allow_empty)

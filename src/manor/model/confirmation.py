@@ -6,20 +6,22 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta, Struct
 
-_Text: TypeAlias = Annotated[str, Meta(max_length=1000)]
+from manor.delivery.origin import ANCESTORS_MAX
+
+_Commit: TypeAlias = Annotated[str, Meta(max_length=64)]
 
 
 class Confirmation(Struct, frozen=True, kw_only=True):
     """A deployment from another commit, or with other stored variables, that found `version` running already.
 
-    The leader counts a role's confirmations in `number`. The other fields are those of the deployment's origin.
+    Attributes:
+        commit, env_revision: those of the deployment's origin.
+        skipped: the short ids of the commits that this deployment, or an earlier one like it, has passed over.
+        number: the leader counts a role's confirmations.
     """
 
-    version: _Text
-    deployer: _Text
-    deployed_at: int
-    commit: _Text | None = None
-    subject: _Text | None = None
-    committed_at: int | None = None
+    version: str
+    commit: _Commit | None = None
     env_revision: int = 0
+    skipped: Annotated[list[_Commit], Meta(max_length=ANCESTORS_MAX)] = []
     number: int = 0

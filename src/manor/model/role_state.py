@@ -623,7 +623,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         dismissed_ts=max(state.dismissed_ts for state in every),
         confirmation=max(
             (state.confirmation for state in every if state.confirmation),
-            key=lambda one: (one.number, one.deployed_at),
+            key=lambda one: (one.number, msgspec.json.encode(one)),
             default=None,
         ),
         served=any(state.served for state in every),

@@ -124,7 +124,7 @@ def test_receipts_do_not_accumulate(play):
 
 
 def test_a_confirmation_outlasts_its_leader_and_refuses_whoever_has_not_seen_it(play):
-    confirm = {"action": "confirm", "confirmation": {"version": "v1", "deployer": "ci", "deployed_at": 1}}
+    confirm = {"action": "confirm", "confirmation": {"version": "v1"}}
     assert send_to_a_replaced_leader(play, confirm)[0]["ok"]
     assert send(play, confirm | {"last_confirmation": 0}, "second")["overtaken_by"] == "v1"
     assert send(play, confirm | {"last_confirmation": 1}, "third")["ok"]

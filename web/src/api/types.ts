@@ -172,12 +172,9 @@ export type CommandContainer = {
 
 export type Confirmation = {
   version: string
-  deployer: string
-  deployed_at: number
   commit?: string | null
-  subject?: string | null
-  committed_at?: number | null
   env_revision?: number
+  skipped?: Array<string>
   number?: number
 }
 
@@ -634,6 +631,7 @@ export type Origin = {
   commit?: string | null
   subject?: string | null
   committed_at?: number | null
+  ancestors?: Array<string>
   dirty?: boolean
   holds_connections?: boolean
   root_commit?: string | null

@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 from manor.compose.desktop_files import without_desktop_files
-from manor.delivery.origin import Origin
+from manor.delivery.origin import ANCESTORS_MAX, SHORT_ID_CHARACTERS, Origin
 from manor.http.agent_clock import cluster_time
 
 GIT_WITHIN_S: Final = 30.0
@@ -45,6 +45,7 @@ def read_checkout(directory: Path) -> Checkout:
     remote = "origin" if "origin" in remotes else next(iter(remotes), None)
     url = remote and _git(directory, "config", f"remote.{remote}.url")
     is_shallow = _git(directory, "rev-parse", "--is-shallow-repository") == "true"
+    ancestors = _git(directory, "rev-list", "--skip=1", f"--max-count={ANCESTORS_MAX}", "HEAD", "--").split()
     changes = _read_changes(directory)
     origin = Origin(
         deployer=_plain(deployer),
@@ -55,6 +56,7 @@ def read_checkout(directory: Path) -> Checkout:
         commit=commit,
         subject=_plain(subject.strip()),
         committed_at=int(committed_at) * 1000,
+        ancestors=[ancestor[:SHORT_ID_CHARACTERS] for ancestor in ancestors],
         dirty=bool(changes),
         root_commit=None if is_shallow else _git(directory, "rev-list", "--first-parent", "--max-parents=0", "HEAD"),
     )

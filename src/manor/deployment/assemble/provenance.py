@@ -12,12 +12,13 @@ from msgspec.structs import replace
 from manor.client.connection import Connection
 from manor.client.options import read_token, token_variable
 from manor.client.snapshot import fetch_schedule
-from manor.delivery.origin import ORIGIN, Origin
+from manor.delivery.origin import ANCESTORS_MAX, ORIGIN, Origin
 from manor.deployment.assemble import source_hazards
 from manor.deployment.assemble.checkout import Checkout, changes_below, commits_apart, read_checkout
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
+from manor.model.confirmation import Confirmation
 from manor.model.responses import RoleInfo
 from manor.vagga.image_store.location import find_store
 
@@ -80,27 +81,24 @@ def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
         yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
 
 
-def is_new_source(provenance: Provenance, name: str, role: RoleInfo) -> bool:
-    """Return whether the running release was last deployed from another commit, or with other stored variables."""
-    ours, theirs = provenance.origin, _latest_origin(provenance, name, role, role.destination)
-    return theirs is not None and (ours.commit, ours.env_revision) != (theirs.commit, theirs.env_revision)
+def confirmation_of(provenance: Provenance, name: str, role: RoleInfo) -> Confirmation | None:
+    """Return what the leader should keep of a deployment without a change. None if it knows that already."""
+    ours = provenance.origin
+    theirs = (provenance.deployed.get(name) or {}).get(role.destination or "")
+    if theirs is None or role.destination is None:
+        return None
+    earlier = _running_confirmation(role)
+    known = earlier or theirs
+    if (ours.commit, ours.env_revision) == (known.commit, known.env_revision):
+        return None
+    released = {theirs.short_id, *theirs.ancestors}
+    passed = dict.fromkeys([*ours.ancestors, *(earlier.skipped if earlier else ())])
+    skipped = [commit for commit in passed if commit not in released][:ANCESTORS_MAX]
+    return Confirmation(version=role.destination, commit=ours.commit, env_revision=ours.env_revision, skipped=skipped)
 
 
-def _latest_origin(provenance: Provenance, name: str, role: RoleInfo, version: str | None) -> Origin | None:
-    """Return where a release was last deployed from. That deployment may have found it running already."""
-    origin = (provenance.deployed[name] or {}).get(version or "")
-    latest = role.confirmation
-    if origin is None or latest is None or latest.version != version:
-        return origin
-    return replace(
-        origin,
-        deployer=latest.deployer,
-        deployed_at=latest.deployed_at,
-        commit=latest.commit,
-        subject=latest.subject,
-        committed_at=latest.committed_at,
-        env_revision=latest.env_revision,
-    )
+def _running_confirmation(role: RoleInfo) -> Confirmation | None:
+    return role.confirmation if role.confirmation and role.confirmation.version == role.destination else None
 
 
 def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
@@ -108,7 +106,7 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str, *
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
     removed = role.newest_version if provenance.volumes else None
-    theirs = _latest_origin(provenance, name, role, running or removed)
+    theirs = (provenance.deployed[name] or {}).get(running or removed or "")
     if theirs is None:
         return
     ours = provenance.origin
@@ -116,6 +114,8 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str, *
     hazard = source_hazards.name_taken(name, ours, theirs, distance)
     if hazard is None and running:
         hazard = source_hazards.stale_checkout(name, ours, theirs, distance)
+    if hazard is None and (confirmation := _running_confirmation(role)):
+        hazard = source_hazards.skipped_commit(name, ours, confirmation.skipped)
     if hazard is not None:
         yield Finding(Severity.HAZARD, hazard)
     if running and theirs.has_stored_env and not ours.has_stored_env:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -19,7 +20,8 @@ from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFaile
 from manor.delivery.progress import Display
 from manor.deployment.release import BuiltRelease, Checked, DeployFailed, Overtaken
 from manor.http.client import Client, Refused
-from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
+from manor.model.actions import Action, ActionResult, AllowEmpty, Confirm, Restart, Revert, StartUpdate, VersionChange
+from manor.model.confirmation import Confirmation
 from manor.model.responses import Phase, RoleInfo, Update
 
 
@@ -105,6 +107,19 @@ def update_action(role: str, version: str, allow_empty: Sequence[str], replaces:
     if replaces is None:
         return action
     return msgspec.structs.replace(action, replaces=replaces.versions, last_confirmation=replaces.last_confirmation)
+
+
+def confirm_release(
+    connection: Connection, name: str, role: RoleInfo, confirmation: Confirmation, checked: Checked
+) -> None:
+    """Tell the leader of a deployment without a change, so that others are checked against it. Raises Overtaken."""
+    if role.rollback_to is msgspec.UNSET:  # a custom scheduler expects no such action
+        return
+    versions, last = checked
+    with contextlib.suppress(DeployFailed):  # an older scheduler
+        apply_action(
+            connection, Confirm(role=name, confirmation=confirmation, replaces=versions, last_confirmation=last)
+        )
 
 
 def permit_empty(connection: Connection, role: str, version: str, services: Sequence[str]) -> None:
