@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from manor.client import changes
 from manor.delivery.origin import Origin, origin_of
 from manor.delivery.releases import encode_release
 from manor.deployment import deploy
@@ -99,6 +100,16 @@ def test_a_deployment_without_a_change_overtakes_too(project, jobs, monkeypatch,
     output = jobs.deploy(2, status=1)
     assert RESTART in output and SKIPPED in output
     assert jobs.role.version == "v2"
+
+
+def test_a_refused_job_is_not_told_to_deploy_what_it_has_uploaded(project, jobs, monkeypatch):  # noqa: F811
+    def overtake():
+        changes.made("shop", "run the same command to deploy it")
+        jobs.revert()
+
+    project.build()
+    after_first_call(monkeypatch, upload, "deliver_all", overtake)
+    assert "run the same command" not in jobs.deploy(2, status=1)
 
 
 def test_of_two_deployments_without_a_change_the_newer_commit_is_remembered(jobs, monkeypatch):

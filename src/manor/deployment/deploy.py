@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from typing import Final, Protocol, TypeVar
 
+from manor.client.changes import forget
 from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
@@ -44,6 +45,7 @@ def deploy(session: Session, project: Deployable[Compiled], data: DataAccess, op
         try:
             return _deploy(session, project, data, options)
         except Overtaken as overtaken:
+            forget(overtaken.project)  # what it has uploaded is no longer to be deployed
             session.note(f"{overtaken}; checking this deployment against that")
     return _deploy(session, project, data, options)
 

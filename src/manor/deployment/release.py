@@ -32,6 +32,7 @@ class Overtaken(ManorError):
 
     def __init__(self, project: str, version: str) -> None:
         super().__init__(f"{project}: {version} has been deployed meanwhile")
+        self.project = project
 
 
 class Checked(NamedTuple):
