@@ -13,6 +13,7 @@ from manor.delivery import objects
 from manor.delivery.errors import DiskFailed, NoSpace
 from manor.delivery.manifest import build
 from manor.trust.keys import generate_key
+from tests import busy_mounts
 from tests.delivery.test_batches import LARGE, Upload, garbage
 from tests.delivery.test_push import have, make_image, push
 from tests.delivery.test_receiver import Node, image
@@ -50,7 +51,7 @@ def full(disk):
 
 @contextlib.contextmanager
 def read_only(disk):
-    subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
+    busy_mounts.make_read_only(disk)
     yield "Read-only file system"
     subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
 

@@ -16,6 +16,7 @@ from manor.kernel import mounts
 from manor.model.actions import ActionResult, Remove
 from manor.model.responses import RoleInfo
 from manor.trust.keys import generate_key
+from tests import busy_mounts
 from tests.compose.unbuilt_release import release_with
 from tests.verwalter.cluster import ALONE, running_cluster
 from tests.waiting import wait_until
@@ -116,10 +117,10 @@ def test_a_failed_log_disk_stops_no_rendering_and_its_error_clears(tmp_path):
             wait_until((rendered := tmp_path / "alpha/rendered.txt").exists)
             assert not left.exists()
             wait_until(lambda: cluster.ask("alpha", "logs/deployments")[1])
-            mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT | mounts.MS_RDONLY)
+            busy_mounts.make_read_only(logs)
             assert cluster.ask("alpha", "action", SCALE)[0] == 200
             wait_until(lambda: '"instances":5' in rendered.read_text().replace(" ", ""), tolerate=FileNotFoundError)
-            assert "Read-only" in cluster.status("alpha")["errors"]["disk"]
+            wait_until(lambda: "Read-only" in cluster.status("alpha")["errors"].get("disk", ""))
             mounts.mount("logs", logs, "tmpfs", mounts.MS_REMOUNT)
             wait_until(lambda: "disk" not in cluster.status("alpha")["errors"])
     finally:

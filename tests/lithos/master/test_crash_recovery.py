@@ -17,6 +17,7 @@ import pytest
 from manor.kernel import cgroups, mounts
 from manor.kernel.process import boot_id, is_alive, parent
 from manor.lithos.formats.state import Record, RecordStore
+from tests import busy_mounts
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.simulation_size import size
 from tests.waiting import wait_until
@@ -442,7 +443,7 @@ def test_a_disk_for_logs_that_is_read_only_costs_lines_only(machine: Machine) ->
     machine.restarted(2)
     wait_other_pid(machine, "shop/web.0", kill(machine, "shop/web.0"))
     assert (machine.root / "tree.err").read_text().count("cannot write the log: ") == 1
-    mounts.unmount(machine.log_dir)
+    busy_mounts.unmount(machine.log_dir)
     wait_other_pid(machine, "shop/web.0", kill(machine, "shop/web.0"))
     wait_until(lambda: machine.log().count('Started "shop/web.0"') == 2, machine.describe)
     assert machine.output().count("Starting") == 2, "the first and the last"
