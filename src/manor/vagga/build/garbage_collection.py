@@ -140,15 +140,16 @@ def remove_dangling_links(images: Images) -> None:
     """Remove symlinks to deleted images and layers, and their lock files."""
     store = images.store
     for directory in (store.versions, store.steps):
-        _unlink_dangling(directory)
-        for path in _below(directory):
+        paths = _below(directory)
+        _unlink_dangling(paths)
+        for path in paths:
             if path.suffix == ".lock" and not os.path.lexists(path.with_name(path.stem[1:])):
                 with contextlib.suppress(BlockingIOError), locked(path, wait=False):
                     path.unlink()
 
 
-def _unlink_dangling(directory: Path) -> None:
-    for path in _below(directory):
+def _unlink_dangling(paths: Sequence[Path]) -> None:
+    for path in paths:
         if path.is_symlink() and not path.exists():
             path.unlink(missing_ok=True)
 
@@ -216,7 +217,7 @@ def clean(images: Images, actions: Sequence[str], at_least_s: float, *, dry_run:
     with _without_new_builds(images) as being_built:
         status = _clean(images, actions, at_least_s, being_built, dry_run=False, as_json=as_json)
     remove_dangling_links(images)
-    _unlink_dangling(store.links)
+    _unlink_dangling(_below(store.links))
     return status
 
 
