@@ -13,10 +13,10 @@ from manor.deployment.execute.one_trip import start_in_one_trip
 from manor.deployment.execute.publish_release import publish_release
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
-from manor.deployment.release import Checked
 from manor.deployment.session import Session
 from manor.http.client import Call, Client
 from manor.http.pipelining import STOP_ON_FAILURE
+from manor.model.overtaking import Checked
 from manor.provision import clusters
 from manor.trust.keys import generate_key
 from tests.compose.unbuilt_release import release_with

@@ -1,6 +1,7 @@
 """A deployment that another one overtakes checks and plans again, against that release."""
 
 import pytest
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from manor.client import changes
@@ -10,7 +11,7 @@ from manor.deployment import deploy
 from manor.deployment.assemble import provenance
 from manor.deployment.assemble.checkout import Checkout
 from manor.deployment.execute import upload
-from manor.model.actions import Confirm
+from manor.model.actions import RecordUnchanged
 from manor.verwalter.scheduler.roles.operator_actions import HANDLERS
 from tests.deployment.test_plan import kind, project  # noqa: F401 (fixtures)
 
@@ -28,7 +29,7 @@ class Jobs:
         monkeypatch.setattr(provenance, "read_checkout", lambda _: Checkout(self._origin))
         monkeypatch.setattr(provenance, "fetch_origins", lambda *_: {v: origin_of(one) for v, one in releases.items()})
 
-    def deploy(self, commit, status=0, *, options="--strict", env_revision=0, after=None):
+    def deploy(self, commit, status=0, *, options="--strict", env_revision=None, after=None):
         """`after` lists the commits before it, by default all lower numbers."""
         ancestors = list(map(str, range(commit) if after is None else after))
         origin = Origin(deployer="ci", deployed_at=1, commit=str(commit), committed_at=commit, ancestors=ancestors)
@@ -37,10 +38,9 @@ class Jobs:
 
     def revert(self):
         """Act as the job of commit 3, which reverts 2 and so finds nothing to change."""
-        confirmation = {"version": "v2", "commit": "3", "skipped": ["2"]}
-        assert self._project.cluster.send_action({"role": "shop", "action": "confirm", "confirmation": confirmation})[
-            "ok"
-        ]
+        deployment = {"version": "v2", "commit": "3", "skipped": ["2"]}
+        action = {"role": "shop", "action": "record_unchanged", "deployment": deployment}
+        assert self._project.cluster.send_action(action)["ok"]
 
     @property
     def role(self):
@@ -115,7 +115,7 @@ def test_a_refused_job_is_not_told_to_deploy_what_it_has_uploaded(project, jobs,
 def test_of_two_deployments_without_a_change_the_newer_commit_is_remembered(jobs, monkeypatch):
     after_first_call(monkeypatch, deploy, "confirm_plans", jobs.revert)
     assert RESTART in jobs.deploy(2, status=1)
-    assert jobs.role.confirmation.commit == "3"
+    assert jobs.role.unchanged_deployment.commit == "3"
 
 
 @pytest.mark.parametrize(("commit", "after"), [(1, [0]), (9, [0, 1])], ids=["the release's commit", "a branch"])
@@ -140,13 +140,19 @@ def test_only_another_commit_or_other_stored_variables_are_sent(project, jobs): 
 
     assert actions(1) == []
     assert actions(2, options="--dry-run") == []
-    assert actions(2) == ["confirm"]
+    assert actions(2) == ["record_unchanged"]
     assert actions(2) == []
-    assert actions(2, env_revision=7) == ["confirm"]
+    assert actions(2, env_revision=7) == ["record_unchanged"]
     assert actions(2, env_revision=7) == []
 
 
-def test_an_older_scheduler_may_refuse_the_confirmation(jobs, monkeypatch):
-    monkeypatch.delitem(HANDLERS, Confirm)
+def test_a_scheduler_that_keeps_no_unchanged_deployment_is_sent_none(project, jobs, monkeypatch):  # noqa: F811
+    fetch_role = deploy.fetch_role
+    monkeypatch.setattr(deploy, "fetch_role", lambda *names: replace(fetch_role(*names), unchanged_deployment=UNSET))
     assert "nothing has changed" in jobs.deploy(2)
-    assert jobs.role.confirmation is None
+    assert project.cluster.changes == []
+
+
+def test_it_fails_if_the_leader_refuses_the_record(jobs, monkeypatch):
+    monkeypatch.delitem(HANDLERS, RecordUnchanged)
+    assert "nothing has changed" not in jobs.deploy(2, status=1)

@@ -261,7 +261,6 @@ export class World {
         wanted: own.length,
         ready: own.filter((one) => one.state === "ready").length,
         verdict: null,
-        confirmation: null,
         rollback_to: update === null ? previous : version,
         failed_versions: failed,
         unplaced: this.unplaced[name] ?? {},

@@ -41,8 +41,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         compose_file: the name of the first one, which tells apart the projects of one directory.
         merged_files: the Compose files after the first, in order and relative to the project.
         env_files: the paths given with `--env-file`, relative to the project. None if not recorded.
-        has_stored_env: its private files were those that `manor env` keeps in the cluster.
-        env_revision: the revision of those files.
+        env_revision: that of the private files which `manor env` keeps in the cluster. None if it did not use those.
         variables: where those of a Compose project came from. None if not recorded.
         guarantees: a digest of the project's guarantees at that time, which are shown again when it changes.
         new_values: by service, the variables and secret files with a value that the release before did not have.
@@ -64,12 +63,15 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     compose_file: str | None = None
     merged_files: list[str] = []
     env_files: list[str] | None = None
-    has_stored_env: bool = False
-    env_revision: int = 0
+    env_revision: int | None = None
     variables: list[VariableSource] | None = None
     guarantees: str | None = None
     new_values: dict[str, list[str]] = {}
     image_inputs: dict[str, str] = {}
+
+    @property
+    def has_stored_env(self) -> bool:
+        return self.env_revision is not None
 
     @property
     def short_id(self) -> str | None:

@@ -16,21 +16,21 @@ from manor.deployment.assemble.provenance import (
     Provenance,
     check_provenance,
     check_uncommitted,
-    confirmation_of,
+    describe_unchanged,
     record_origin,
 )
 from manor.deployment.change import confirm_plans, new_versions, verify_plans, warning_of_disruptions
-from manor.deployment.execute.executor import deliver_releases, execute_plans
+from manor.deployment.execute.executor import deliver_releases, execute_plans, record_unchanged
 from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
-from manor.deployment.release import BuiltRelease, Checked, Overtaken
+from manor.deployment.release import BuiltRelease, Overtaken
 from manor.deployment.session import Session
 from manor.findings import Finding
-from manor.model.responses import RoleInfo
+from manor.model.overtaking import Checked
 
 Compiled = TypeVar("Compiled")
 _RESTARTS_MAX: Final = 5
@@ -80,7 +80,7 @@ def _deploy(
         review.report(check_overrides(connection, releases))
 
         # Plan.
-        changes = [_compare(connection, release, options) for release in releases]
+        changes = [_compare(connection, release, provenance, options) for release in releases]
         review.collect(data.check_logins(changes))
         plans = make_plans(connection, changes, options)
         if any(plan.release is not None for plan in plans):
@@ -92,11 +92,7 @@ def _deploy(
             return {}
 
         # Execute.
-        for change, plan in zip(changes, plans, strict=True):
-            if plan.release is None and (confirmation := confirmation_of(provenance, plan.project, change.role)):
-                from manor.deployment.execute.updates import confirm_release
-
-                confirm_release(connection, plan.project, change.role, confirmation, checked_against[plan.project])
+        record_unchanged(session, plans)
         if options.backup and (changing := [plan.project for plan in plans if not plan.is_empty]):
             data.back_up(changing)
         plans = deliver_releases(session, plans, options.version, options.allow_empty)
@@ -113,19 +109,16 @@ def _deploy(
 def _fetch_checked(connection: Connection, name: str) -> Checked:
     role = fetch_role(connection, name)
     versions = sorted(filter(None, {role.destination, role.version, role.rollback_to or None}))
-    return Checked(versions, 0 if role.confirmation is None else role.confirmation.number)
+    return Checked(versions, role.last_unchanged)
 
 
-def _compare(connection: Connection, release: BuiltRelease, options: DeployOptions) -> Change:
+def _compare(connection: Connection, release: BuiltRelease, provenance: Provenance, options: DeployOptions) -> Change:
     role = fetch_role(connection, release.name)
-    if role.destination is not None and _is_overtaken(role, release.replaces or Checked([])):
-        raise Overtaken(release.name, role.destination)
-    return deployment_of(connection, release, role, release.orphans, dry_run=options.dry_run)
-
-
-def _is_overtaken(role: RoleInfo, checked: Checked) -> bool:
-    is_confirmed_since = role.confirmation is not None and role.confirmation.number != checked.last_confirmation
-    return is_confirmed_since or role.destination not in checked.versions
+    checked = release.replaces or Checked()
+    if other := checked.overtaken_by(role.destination, role.unchanged_deployment or None):
+        raise Overtaken(release.name, other)
+    change = deployment_of(connection, release, role, release.orphans, dry_run=options.dry_run)
+    return replace(change, unchanged=describe_unchanged(provenance, release.name, role))
 
 
 class Deployable(Protocol[Compiled]):

@@ -17,6 +17,7 @@ from manor.deployment.file_times import image_times
 from manor.deployment.manifest import ProjectRole
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.container_file import read_container
+from manor.model.overtaking import Checked
 from manor.model.release import ReleaseSpec, ServiceRecord
 
 if TYPE_CHECKING:
@@ -33,13 +34,6 @@ class Overtaken(ManorError):
     def __init__(self, project: str, version: str) -> None:
         super().__init__(f"{project}: {version} has been deployed meanwhile")
         self.project = project
-
-
-class Checked(NamedTuple):
-    """What the leader knew of earlier deployments when this one made its checks."""
-
-    versions: list[str]  # the one that runs or is rolled out, and those that a rollback would bring back
-    last_confirmation: int = 0
 
 
 class BuiltService(NamedTuple):

@@ -13,8 +13,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from manor.model.confirmation import Confirmation
 from manor.model.documents import convert_leniently
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.responses import Ok
 
 
@@ -43,7 +43,7 @@ class ActionResult(Ok, frozen=True, kw_only=True):
     hazards: list[str] | UnsetType = UNSET
     # For `claim_run`: the id of the run that is in the way.
     running: str | UnsetType = UNSET
-    # For `start_update` and `confirm`: the version of a deployment that the caller has not seen.
+    # For `start_update` and `record_unchanged`: the version of a deployment that the caller has not seen.
     overtaken_by: str | UnsetType = UNSET
 
 
@@ -68,16 +68,15 @@ class StartUpdate(VersionChange, frozen=True, kw_only=True, tag="start_update"):
     version: str | None
     # The versions that the caller has checked this one against. Any other that runs or is rolled out refuses it.
     replaces: list[str] | UnsetType = UNSET
-    # The `number` of the last confirmation that the caller has seen, or 0. Any other refuses it.
-    last_confirmation: int | UnsetType = UNSET
+    # The `number` of the last unchanged deployment that the caller has seen, or 0. Any other refuses it.
+    last_unchanged: int | None = None
 
 
-class Confirm(Action, frozen=True, kw_only=True, tag="confirm"):
+class RecordUnchanged(Action, frozen=True, kw_only=True, tag="record_unchanged"):
     """Record a deployment without a change. Another one that came first refuses it, as it does a `StartUpdate`."""
 
-    confirmation: Confirmation
-    replaces: list[str] | UnsetType = UNSET
-    last_confirmation: int | UnsetType = UNSET
+    deployment: UnchangedDeployment
+    last_unchanged: int | None = None
 
 
 class ForceVersion(VersionChange, frozen=True, kw_only=True, tag="force_version"):

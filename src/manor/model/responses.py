@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from manor.model.confirmation import Confirmation
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.reports import NodeReport
 from manor.model.verdict import Verdict
 from manor.model.volume_wait import VolumeWait
@@ -377,7 +377,7 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
     verdict: Verdict | None = None  # on the latest release that was watched
-    confirmation: Confirmation | None = None  # the latest
+    unchanged_deployment: UnchangedDeployment | UnsetType | None = UNSET  # the latest; absent if it keeps none
     jobs: dict[str, JobInfo] = {}
     up_timeout_s: float | None = None  # its `up-timeout`, if that is longer than the default
     restart_error: str | None = None  # why the last restart was rolled back
@@ -397,6 +397,11 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     def destination(self) -> str | None:
         """The version that runs, or is being rolled out."""
         return self.update_target or self.version
+
+    @property
+    def last_unchanged(self) -> int:
+        """The `number` of the last unchanged deployment, or 0."""
+        return self.unchanged_deployment.number if self.unchanged_deployment else 0
 
     @property
     def newest_version(self) -> str | None:

@@ -18,9 +18,9 @@ from typing import Any, Final, Literal, TypeVar
 import msgspec
 
 from manor.model.allowed_domains import DomainAllowance
-from manor.model.confirmation import Confirmation
 from manor.model.data_observation import DataObservation
 from manor.model.ingress.maintenance import Maintenance
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.release import UpdateWatch
 from manor.model.responses import Phase
 from manor.model.schedule import found_at
@@ -430,7 +430,7 @@ class RoleState(_State, kw_only=True):
     # The versions that were rolled back. An operator has acknowledged the failures before `dismissed_ts`.
     failed: dict[str, Failure] = {}
     dismissed_ts: int = 0
-    confirmation: Confirmation | None = None  # the latest
+    unchanged_deployment: UnchangedDeployment | None = None  # the latest
 
     # An operator's override of automatic updates, with its time.
     auto_update: tuple[bool, int] | None = None
@@ -621,8 +621,8 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         version=chosen.version if update is None else base.version,
         version_ts=chosen.version_ts,
         dismissed_ts=max(state.dismissed_ts for state in every),
-        confirmation=max(
-            (state.confirmation for state in every if state.confirmation),
+        unchanged_deployment=max(
+            (state.unchanged_deployment for state in every if state.unchanged_deployment),
             key=lambda one: (one.number, msgspec.json.encode(one)),
             default=None,
         ),

@@ -123,12 +123,17 @@ def test_receipts_do_not_accumulate(play):
     assert len(state(play)["receipts"]) == RECEIPTS_MAX
 
 
-def test_a_confirmation_outlasts_its_leader_and_refuses_whoever_has_not_seen_it(play):
-    confirm = {"action": "confirm", "confirmation": {"version": "v1"}}
-    assert send_to_a_replaced_leader(play, confirm)[0]["ok"]
-    assert send(play, confirm | {"last_confirmation": 0}, "second")["overtaken_by"] == "v1"
-    assert send(play, confirm | {"last_confirmation": 1}, "third")["ok"]
-    assert play.schedule["roles"]["site"]["confirmation"]["number"] == 2
+def test_an_unchanged_deployment_outlasts_its_leader_and_refuses_whoever_has_not_seen_it(play):
+    record = {"action": "record_unchanged", "deployment": {"version": "v1"}}
+    assert send_to_a_replaced_leader(play, record)[0]["ok"]
+    assert send(play, record | {"last_unchanged": 0}, "second")["overtaken_by"] == "v1"
+    assert send(play, record | {"last_unchanged": 1}, "third")["ok"]
+    assert play.schedule["roles"]["site"]["unchanged_deployment"]["number"] == 2
+
+
+def test_an_unchanged_deployment_is_refused_once_another_version_runs(play):
+    assert send(play, {"action": "record_unchanged", "deployment": {"version": "v0"}})["overtaken_by"] == "v1"
+    assert play.schedule["roles"]["site"]["unchanged_deployment"] is None
 
 
 def test_a_run_starts_only_once_a_majority_has_its_receipt(play):

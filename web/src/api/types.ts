@@ -170,14 +170,6 @@ export type CommandContainer = {
   job?: string | null
 }
 
-export type Confirmation = {
-  version: string
-  commit?: string | null
-  env_revision?: number
-  skipped?: Array<string>
-  number?: number
-}
-
 export type ContinuousBackup = {
   spans?: Array<RestorableSpan>
   is_wal?: boolean
@@ -638,8 +630,7 @@ export type Origin = {
   compose_file?: string | null
   merged_files?: Array<string>
   env_files?: Array<string> | null
-  has_stored_env?: boolean
-  env_revision?: number
+  env_revision?: number | null
   variables?: Array<VariableSource> | null
   guarantees?: string | null
   new_values?: Record<string, Array<string>>
@@ -814,7 +805,7 @@ export type RoleInfo = {
   missing_daemons: Record<string, string>
   update: Update | null
   verdict: Verdict | null
-  confirmation: Confirmation | null
+  unchanged_deployment?: UnchangedDeployment | null
   jobs: Record<string, JobInfo>
   up_timeout_s: number | null
   restart_error: string | null
@@ -985,6 +976,14 @@ export type StoredSchedule = {
 }
 
 export type Topic = "bad release" | "node failure" | "update"
+
+export type UnchangedDeployment = {
+  version: string
+  commit?: string | null
+  env_revision?: number | null
+  skipped?: Array<string>
+  number?: number
+}
 
 export type Unplaced = {
   daemon: string

@@ -37,7 +37,8 @@ def read_checkout(directory: Path) -> Checkout:
     """Describe a deployment of the project in `directory`, by this user, now."""
     now = int(1000 * cluster_time())
     deployer = _git(directory, "config", "user.email") or _login()
-    head = _git(directory, "log", "-1", "--no-show-signature", "--format=%H %ct %s")
+    log = _git(directory, "log", f"-{1 + ANCESTORS_MAX}", "--no-show-signature", "--format=%H %ct %s")
+    head, *ancestors = log.split("\n")
     if not head:
         return Checkout(Origin(deployer=_plain(deployer), deployed_at=now))
     commit, committed_at, subject = f"{head} ".split(" ", 2)
@@ -45,7 +46,6 @@ def read_checkout(directory: Path) -> Checkout:
     remote = "origin" if "origin" in remotes else next(iter(remotes), None)
     url = remote and _git(directory, "config", f"remote.{remote}.url")
     is_shallow = _git(directory, "rev-parse", "--is-shallow-repository") == "true"
-    ancestors = _git(directory, "rev-list", "--skip=1", f"--max-count={ANCESTORS_MAX}", "HEAD", "--").split()
     changes = _read_changes(directory)
     origin = Origin(
         deployer=_plain(deployer),

@@ -101,7 +101,7 @@ class Compilation(ComposeSource, frozen=True):
     # What was said about volumes before the build, and is not repeated after it.
     announced: Sequence[Finding] = ()
     # The revision of the files that the cluster keeps for the project, if it uses those.
-    env_revision: int = 0
+    env_revision: int | None = None
     # Waits for git, which runs meanwhile.
     await_checkout: Callable[[], Checkout | None] = lambda: None
 

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from manor.client.connection import Connection
 from manor.compose.build_access import build_credentials
 from manor.compose.current_tags import CurrentTags
-from manor.compose.parser.model import Diagnostics, Project, from_disk
+from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
 from manor.delivery.progress import Display
@@ -108,9 +108,7 @@ class ComposeProject(Struct, frozen=True):
         origin = replace(found.origin, compose_file=first, merged_files=merged, variables=record_sources(project))
         return replace(
             found,
-            origin=replace(
-                origin, has_stored_env=project.file_source is not from_disk, env_revision=compiled.env_revision
-            ),
+            origin=replace(origin, env_revision=compiled.env_revision),
             root=compiled.root,
             volumes=compiled.native.volumes,
             is_named=bool(options.project_name),
@@ -141,7 +139,7 @@ def prepare_build(
     connection: Connection, source: ComposeSource, present: RoleInfo, version: str | None, review: Review
 ) -> Compilation:
     """Compile for this cluster, and write the files to build from. `present` is the role, running `version`."""
-    env_revision = 0
+    env_revision = None
     if source.project.wants_stored_env:
         from manor.deployment.assemble.stored_source import load_with_stored_env
         from manor.deployment.stored_env import fetch_env

@@ -6,7 +6,7 @@ import os
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from msgspec import Struct
+from msgspec import UNSET, Struct
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
@@ -18,7 +18,7 @@ from manor.deployment.assemble.checkout import Checkout, changes_below, commits_
 from manor.deployment.queries import fetch_origins, fetch_role, fetch_roles
 from manor.deployment.release import BuiltRelease
 from manor.findings import Finding, Severity
-from manor.model.confirmation import Confirmation
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.responses import RoleInfo
 from manor.vagga.image_store.location import find_store
 
@@ -81,24 +81,27 @@ def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
         yield Finding(Severity.NOTICE, f"this release is built with uncommitted changes: {files[0]}{others}")
 
 
-def confirmation_of(provenance: Provenance, name: str, role: RoleInfo) -> Confirmation | None:
-    """Return what the leader should keep of a deployment without a change. None if it knows that already."""
+def describe_unchanged(provenance: Provenance, name: str, role: RoleInfo) -> UnchangedDeployment | None:
+    """Return what the leader should keep if this deployment changes nothing. None if it has that, or keeps none."""
     ours = provenance.origin
     theirs = (provenance.deployed.get(name) or {}).get(role.destination or "")
-    if theirs is None or role.destination is None:
+    if theirs is None or role.destination is None or role.unchanged_deployment is UNSET:
         return None
-    earlier = _running_confirmation(role)
+    earlier = _unchanged_since_release(role)
     known = earlier or theirs
     if (ours.commit, ours.env_revision) == (known.commit, known.env_revision):
         return None
     released = {theirs.short_id, *theirs.ancestors}
     passed = dict.fromkeys([*ours.ancestors, *(earlier.skipped if earlier else ())])
     skipped = [commit for commit in passed if commit not in released][:ANCESTORS_MAX]
-    return Confirmation(version=role.destination, commit=ours.commit, env_revision=ours.env_revision, skipped=skipped)
+    return UnchangedDeployment(
+        version=role.destination, commit=ours.commit, env_revision=ours.env_revision, skipped=skipped
+    )
 
 
-def _running_confirmation(role: RoleInfo) -> Confirmation | None:
-    return role.confirmation if role.confirmation and role.confirmation.version == role.destination else None
+def _unchanged_since_release(role: RoleInfo) -> UnchangedDeployment | None:
+    last = role.unchanged_deployment
+    return last if last and last.version == role.destination else None
 
 
 def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
@@ -113,9 +116,8 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str, *
     distance = commits_apart(provenance.directory, theirs.commit)
     hazard = source_hazards.name_taken(name, ours, theirs, distance)
     if hazard is None and running:
-        hazard = source_hazards.stale_checkout(name, ours, theirs, distance)
-    if hazard is None and (confirmation := _running_confirmation(role)):
-        hazard = source_hazards.skipped_commit(name, ours, confirmation.skipped)
+        unchanged = _unchanged_since_release(role)
+        hazard = source_hazards.stale_checkout(name, ours, theirs, distance, unchanged.skipped if unchanged else ())
     if hazard is not None:
         yield Finding(Severity.HAZARD, hazard)
     if running and theirs.has_stored_env and not ours.has_stored_env:

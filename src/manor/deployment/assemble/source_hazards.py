@@ -34,33 +34,28 @@ def name_taken(name: str, ours: Origin, theirs: Origin, distance: Distance) -> s
     )
 
 
-def stale_checkout(name: str, ours: Origin, theirs: Origin, distance: Distance) -> str | None:
-    """Return a warning if this checkout is older than the running release.
+def stale_checkout(
+    name: str, ours: Origin, theirs: Origin, distance: Distance, skipped: Collection[str] = ()
+) -> str | None:
+    """Return a warning if this checkout is older than the last deployment.
 
+    That may have changed nothing, as when it reverts this commit. `skipped` are the commits that it has passed over.
     If neither commit is known to follow the other, as on another branch, their times decide.
     """
     if ours.commit is None or theirs.commit is None or ours.commit == theirs.commit:
         return None
     only_ours, only_theirs = distance or (None, None)
     is_ancestor = only_ours == 0 or ours.short_id in theirs.ancestors
-    is_older = is_ancestor or (only_theirs != 0 and (ours.committed_at or 0) < (theirs.committed_at or 0))
-    if not is_older:
+    if is_ancestor or (only_theirs != 0 and (ours.committed_at or 0) < (theirs.committed_at or 0)):
+        last = f"runs the commit {_commit(theirs)}, deployed {_deployed(theirs)}"
+        remedy = "Run `git pull` first, or use `manor rollback`"
+    elif ours.short_id in skipped:
+        last = "was deployed from a later commit, which changed nothing"
+        remedy = "Run `git pull` first"
+    else:
         return None
     undone = "the newer changes" if not only_theirs else f"{only_theirs} commit{'s' * (only_theirs > 1)}"
-    return (
-        f"`{name}` runs the commit {_commit(theirs)}, deployed {_deployed(theirs)}, and this checkout is older: "
-        f"{_commit(ours)}. Deploying it would undo {undone}. Run `git pull` first, or use `manor rollback`"
-    )
-
-
-def skipped_commit(name: str, ours: Origin, skipped: Collection[str]) -> str | None:
-    """Return a warning if a later commit was deployed without a change, such as the one that reverts this."""
-    if ours.short_id not in skipped:
-        return None
-    return (
-        f"`{name}` was deployed from a later commit, which changed nothing, and this checkout is older: "
-        f"{_commit(ours)}. Deploying it would undo the newer changes. Run `git pull` first"
-    )
+    return f"`{name}` {last}, and this checkout is older: {_commit(ours)}. Deploying it would undo {undone}. {remedy}"
 
 
 def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:

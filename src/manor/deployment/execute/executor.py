@@ -20,6 +20,20 @@ from manor.http.agent_clock import cluster_time
 from manor.model.responses import RoleInfo
 
 
+def record_unchanged(session: Session, plans: Sequence[Plan]) -> None:
+    """Tell the leader of the releases that run already, so that others are checked against these. Raises Overtaken."""
+    for plan in plans:
+        step = plan.done_release
+        if step is not None and step.unchanged is not None:
+            from manor.deployment.execute.updates import apply_action
+            from manor.model.actions import RecordUnchanged
+
+            last = step.role.last_unchanged
+            apply_action(
+                session.connection, RecordUnchanged(role=plan.project, deployment=step.unchanged, last_unchanged=last)
+            )
+
+
 def deliver_releases(
     session: Session, plans: Sequence[Plan], version: str | None, allow_empty: Sequence[str] | None = None
 ) -> list[Plan]:

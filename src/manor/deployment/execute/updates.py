@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -18,10 +17,10 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETTLES_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting, to_stderr
 from manor.delivery.progress import Display
-from manor.deployment.release import BuiltRelease, Checked, DeployFailed, Overtaken
+from manor.deployment.release import BuiltRelease, DeployFailed, Overtaken
 from manor.http.client import Client, Refused
-from manor.model.actions import Action, ActionResult, AllowEmpty, Confirm, Restart, Revert, StartUpdate, VersionChange
-from manor.model.confirmation import Confirmation
+from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
+from manor.model.overtaking import Checked
 from manor.model.responses import Phase, RoleInfo, Update
 
 
@@ -103,23 +102,14 @@ def announce_update(role: str, version: str, display: Display) -> None:
 
 
 def update_action(role: str, version: str, allow_empty: Sequence[str], replaces: Checked | None) -> StartUpdate:
-    action = StartUpdate(role=role, version=version, allow_empty=list(allow_empty))
-    if replaces is None:
-        return action
-    return msgspec.structs.replace(action, replaces=replaces.versions, last_confirmation=replaces.last_confirmation)
-
-
-def confirm_release(
-    connection: Connection, name: str, role: RoleInfo, confirmation: Confirmation, checked: Checked
-) -> None:
-    """Tell the leader of a deployment without a change, so that others are checked against it. Raises Overtaken."""
-    if role.rollback_to is msgspec.UNSET:  # a custom scheduler expects no such action
-        return
-    versions, last = checked
-    with contextlib.suppress(DeployFailed):  # an older scheduler
-        apply_action(
-            connection, Confirm(role=name, confirmation=confirmation, replaces=versions, last_confirmation=last)
-        )
+    versions, last_unchanged = replaces or Checked()
+    return StartUpdate(
+        role=role,
+        version=version,
+        allow_empty=list(allow_empty),
+        replaces=msgspec.UNSET if versions is None else list(versions),
+        last_unchanged=last_unchanged,
+    )
 
 
 def permit_empty(connection: Connection, role: str, version: str, services: Sequence[str]) -> None:

@@ -20,6 +20,7 @@ from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.routes import has_routes
 from manor.deployment.state import ProjectState, fetch_state, fetch_visible_release, read_state
 from manor.http.client import Client
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.responses import RoleInfo
 from manor.model.views.migrations import pending_jobs
 
@@ -34,6 +35,7 @@ class Change:
     built: BuiltRelease | None = None  # of a deployment, even if it runs already
     served: Collection[str] = ()  # services that must be ready and serve afterwards, even if no step changes them
     kill: bool = False  # see `Goal`
+    unchanged: UnchangedDeployment | None = None  # what the leader should keep if `built` runs already
 
 
 def deployment_of(
@@ -136,7 +138,9 @@ def _release_step(change: Change, plan: Plan, step: ReleaseStep) -> ReleaseStep:
 def _running_step(change: Change, options: ChangeOptions, *, is_repeated: bool) -> ReleaseStep:
     """Return the step of a built release that runs already. `is_repeated`: the command changes nothing else either."""
     role = change.role
-    step = ReleaseStep(built=change.built, role=role, had_routes=has_routes(change.state.release))
+    step = ReleaseStep(
+        built=change.built, role=role, had_routes=has_routes(change.state.release), unchanged=change.unchanged
+    )
     if change.wanted.migrations:
         return structs.replace(step, version=role.destination)
     if not is_repeated:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from manor.deployment.plan.goal import Goal
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
+from manor.model.overtaking import UnchangedDeployment
 from manor.model.release import ReleaseSpec, UpdateWatch
 from manor.model.responses import RoleInfo
 
@@ -123,6 +124,7 @@ class ReleaseStep(Struct, frozen=True, kw_only=True):
     role: RoleInfo = RoleInfo()  # before the step
     had_routes: bool = False
     is_started: bool = False  # its update, together with its delivery
+    unchanged: UnchangedDeployment | None = None  # if it runs already: what later deployments are checked against
 
     def add_conditions(self, goal: Goal) -> Goal:
         """Return the goal with what must hold after this step."""

@@ -13,7 +13,8 @@ from typing import Any
 from manor.compatibility.retired import release_readers
 from manor.compatibility.retired.deployment import forms
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.release import BuiltRelease, Checked
+from manor.deployment.release import BuiltRelease
+from manor.model.overtaking import Checked
 from manor.model.release import ReleaseSpec
 
 

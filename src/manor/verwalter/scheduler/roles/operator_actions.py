@@ -12,6 +12,7 @@ from manor.model import actions
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import EVERY_SERVICE, Maintenance
+from manor.model.overtaking import Checked
 from manor.model.responses import Phase
 from manor.model.role_state import ClusterState, Failure, Override, RoleState, Update, schedule_key
 from manor.model.rules import one_writer
@@ -73,27 +74,22 @@ def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
     return []
 
 
-def _refuse_overtaken(role: RoleRound, action: actions.StartUpdate | actions.Confirm, version: str) -> None:
-    """Refuse a deployment of `version` if there has been another since the caller's checks."""
-    destination = role.incoming_version or role.state.version
-    if action.replaces is not UNSET and destination not in (*action.replaces, version):
-        raise Overtaken(destination)
-    confirmation = role.state.confirmation
-    if confirmation is not None and action.last_confirmation not in (UNSET, confirmation.number):
-        raise Overtaken(confirmation.version)
+def _refuse_overtaken(role: RoleRound, checked: Checked) -> None:
+    if version := checked.overtaken_by(role.incoming_version or role.state.version, role.state.unchanged_deployment):
+        raise Overtaken(version)
 
 
-def _confirm(role: RoleRound, action: actions.Confirm) -> str:
-    version, state = _usable(role, action.confirmation.version), role.state
-    _refuse_overtaken(role, action, version)
-    earlier = 0 if state.confirmation is None else state.confirmation.number
-    state.confirmation = replace(action.confirmation, number=earlier + 1)
+def _record_unchanged(role: RoleRound, action: actions.RecordUnchanged) -> str:
+    version, earlier = action.deployment.version, role.state.unchanged_deployment
+    _refuse_overtaken(role, Checked([version], action.last_unchanged))
+    role.state.unchanged_deployment = replace(action.deployment, number=earlier.number + 1 if earlier else 1)
     return f"{version} is deployed again, without a change"
 
 
 def _start_update(role: RoleRound, action: actions.StartUpdate) -> str:
     version, state = _usable(role, action.version), role.state
-    _refuse_overtaken(role, action, version)
+    versions = None if action.replaces is UNSET else [*action.replaces, version]
+    _refuse_overtaken(role, Checked(versions, action.last_unchanged))
     _end_lingering_update(role)
     _supersede_failed_update(role, version)
     if state.update is not None and slots.has_served(role):
@@ -398,7 +394,7 @@ HANDLERS: dict[type[actions.Action], Callable[[RoleRound, Any], str]] = {
     actions.Rollback: _rollback,
     actions.ObserveData: _observe_data,
     actions.Dismiss: _dismiss,
-    actions.Confirm: _confirm,
+    actions.RecordUnchanged: _record_unchanged,
     actions.AllowEmpty: _allow_empty,
     actions.Proceed: _proceed,
     actions.AutoUpdate: _auto_update,

@@ -15,7 +15,6 @@ from msgspec import UNSET
 
 from manor.delivery.project_section import PROJECT_KEY
 from manor.model import responses
-from manor.model.confirmation import Confirmation
 from manor.model.data_observation import DataRequest
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
@@ -81,7 +80,6 @@ class _Details(RolePart, frozen=True, kw_only=True):
     up_timeout_s: float | None
     bad_versions: dict[str, str]
     failed_versions: dict[str, responses.FailedVersion]
-    confirmation: Confirmation | None
     unplaced_reasons: dict[str, str]
     volume_waits: dict[str, VolumeWait]
     missing_daemons: dict[str, str]
@@ -120,7 +118,9 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         "unplaced": {key: result.unplaced for key, result in placed.items() if result.unplaced},
         "info": {"title": declaration.title or role.name},
     }
+    # Clients tell by these two which actions the scheduler has, so they are there even when null.
     part.setdefault("rollback_to", rollback_target(role))
+    part.setdefault("unchanged_deployment", msgspec.to_builtins(state.unchanged_deployment))
     # Unlike `to_builtins`, JSON turns tuples into lists. `vars` of the same names take precedence.
     details = msgspec.json.decode(msgspec.json.encode(_details(role, placed)))
     part = {key: value for key, value in details.items() if value} | part
@@ -189,7 +189,6 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
         up_timeout_s=up_timeout_s if up_timeout_s > Update().up_timeout else None,
         bad_versions=dict(role.releases.bad),
         failed_versions={version: _describe_failure(failure) for version, failure in sorted(state.failed.items())},
-        confirmation=state.confirmation,
         unplaced_reasons={key: _why_unplaced(result) for key, result in placed.items() if result.unplaced},
         per_node=sorted(role.hosts),
         volume_waits={
