@@ -32,6 +32,16 @@ class RunningServer:
     path: PurePosixPath  # from the root of its filesystem
     executable: str  # in its container
 
+    def open_log(self) -> str | None:
+        """Return the log that it has open in its data directory, or "". None if that is not known yet. Raises OSError.
+
+        Redis is recognised by its name, which may be before it has read its settings and entered that directory.
+        """
+        if self.engine.memory is None:
+            return ""
+        log = self.engine.memory.open_log(self.pid)
+        return log if os.path.samestat(os.stat(f"/proc/{self.pid}/cwd"), self.status) else None
+
     def directory_below(self, top: str | Path) -> str | None:
         """Return the data directory's path relative to a directory of the host, or None if it is elsewhere."""
         parts = self.path.parts[1:]

@@ -77,7 +77,7 @@ def _describe_start(server: RunningServer) -> str:
         directory = ascii(os.readlink(f"/proc/{server.pid}/cwd"))[1:-1]
         if os.statvfs(f"/proc/{server.pid}/cwd").f_flag & os.ST_RDONLY:
             return f"{server.engine.name} cannot save to {directory}, which is read-only"
-        kind = "append-only file" if server.engine.memory.open_log(server.pid) else "snapshot"
+        kind = "append-only file" if server.open_log() else "snapshot"
         return f"{server.engine.name} found no current {kind} in {directory}"
     place = f" in {ascii(os.readlink(f'/proc/{server.pid}/cwd'))[1:-1]}" if server.engine.enters_directory else ""
     return f"{server.engine.name} created a new database{place}"

@@ -80,7 +80,7 @@ def loads_data(trial: Trial, server: RunningServer, reads: snapshots.SnapshotRea
     memory = server.engine.memory
     if memory is None:
         return _uses_existing(trial, server, "", reads) or _is_copy(trial, server)
-    log = memory.open_log(server.pid)
+    log = server.open_log()
     if log is not None:
         return _uses_existing(trial, server, log, reads)
     # That a snapshot was read shows sooner than that none will be, and an ordinary update must not wait.

@@ -17,7 +17,7 @@ def observe_stores(servers: Iterable[RunningServer], mounts: Mapping[str, str]) 
     stores = []
     for server in one_process_each(servers):
         with contextlib.suppress(OSError):  # it has exited
-            log = server.engine.memory.open_log(server.pid) if server.engine.memory else ""
+            log = server.open_log()
             for mounted, volume in mounts.items():
                 directory = server.directory_below(mounted)
                 # A name that is no text cannot be reported.
