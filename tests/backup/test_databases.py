@@ -161,7 +161,7 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         assert "`manor deploy` creates it" in manor("volumes", "move", "staging/data", third, status=1)
         manor("deploy", "-p", "staging")
         assert manor("exec", "staging/db", "psql", "-U", "shop", "-Atc", "select n from t").strip() == "2"
-        manor("remove", "staging")
+        manor("down", "-p", "staging", "--yes")
 
         query("update t set n = 3")
         earlier = max(stored())

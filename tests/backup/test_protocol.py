@@ -1,8 +1,7 @@
-"""Each operation has its own request, which the nodes and clients of earlier releases understand."""
+"""Each operation has its own request."""
 
 import subprocess
 import sys
-from typing import get_args
 
 import msgspec
 import pytest
@@ -10,13 +9,12 @@ import pytest
 from manor.backup import protocol
 from manor.backup.config import Repository
 from manor.backup.model import BackupSnapshot, LoginTrial
-from manor.compatibility.retired.backup_request import Request
 
 KEY = "shop/data"
 SNAPSHOT = BackupSnapshot(id="a1", time=1, volume=KEY, node="n1", cluster="c", method="files")
 REPOSITORY = Repository(location="/backups", key="k")
 TRIAL = LoginTrial(sandbox="shop", instances=["db-a.0"], variables={})
-RELEASED = {
+REQUESTS = {
     "init": (protocol.InitRepository(REPOSITORY), {"repository": REPOSITORY}),
     "check": (protocol.CheckRepository(REPOSITORY), {"repository": REPOSITORY}),
     "list": (protocol.ListSnapshots(), {}),
@@ -39,28 +37,28 @@ RELEASED = {
 }
 
 
-@pytest.mark.parametrize("operation", get_args(msgspec.structs.fields(Request)[0].type))
-def test_a_request_means_the_same_in_both_directions(operation):
-    current, fields = RELEASED[operation]
-    released = Request(operation=operation, **fields)
-    assert msgspec.json.decode(msgspec.json.encode(current), type=Request) == released
-    assert msgspec.json.decode(msgspec.json.encode(released), type=protocol.BackupRequest) == current
-
-
 @pytest.mark.parametrize(
     ("operation", "field"),
     [
         (operation, field)
-        for operation, (_, fields) in RELEASED.items()
+        for operation, (_, fields) in REQUESTS.items()
         for field in fields
         if operation not in ("check", "catch-up", "measure") and field not in ("set_id", "transfer", "may_defer")
     ],
 )
-def test_a_missing_field_is_an_error_also_if_an_older_client_sends_its_default(operation, field):
-    others = {name: value for name, value in RELEASED[operation][1].items() if name != field}
-    for request in ({"operation": operation, **others}, Request(operation=operation, **others)):
-        with pytest.raises(msgspec.ValidationError, match=field):
-            msgspec.json.decode(msgspec.json.encode(request), type=protocol.BackupRequest)
+def test_a_missing_field_is_an_error(operation, field):
+    others = {name: value for name, value in REQUESTS[operation][1].items() if name != field}
+    with pytest.raises(msgspec.ValidationError, match=field):
+        msgspec.json.decode(msgspec.json.encode({"operation": operation, **others}), type=protocol.BackupRequest)
+
+
+@pytest.mark.parametrize("operation", REQUESTS)
+def test_a_request_is_told_by_its_operation(operation):
+    request, fields = REQUESTS[operation]
+    assert (
+        msgspec.json.decode(msgspec.json.encode({"operation": operation, **fields}), type=protocol.BackupRequest)
+        == request
+    )
 
 
 @pytest.mark.parametrize("program", [["manor.cli.node_calls", "backup"], ["manor.backup.on_node"]], ids=" ".join)
@@ -70,15 +68,3 @@ def test_a_node_refuses_it_in_one_line(program, operation):
     done = subprocess.run([sys.executable, "-m", *program], input=request, capture_output=True)
     [line] = done.stderr.decode().splitlines()
     assert (done.returncode, done.stdout) == (1, b"") and "`snapshot`" in line
-
-
-def test_a_released_program_still_sends_its_request(tmp_path):
-    program = f"""
-from pathlib import Path
-from manor.backup import on_node
-from manor.backup.node import Node
-from manor.backup.protocol import Request, Response
-node = Node(name="n1", config_file=Path({str(tmp_path)!r}, "none"))
-assert on_node.perform(node, Request(operation="list")) == Response()
-"""
-    subprocess.run([sys.executable, "-c", program], check=True)

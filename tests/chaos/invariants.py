@@ -244,7 +244,7 @@ def command_results(run, episode):
 
 
 def _results(run, episode, role, commands):
-    deployments = [one for one in commands if one.words[1] == "deploy"]
+    deployments = [one for one in commands if one.words[1] in ("deploy", "rollback")]
     final = _codes(role, [run.observer.sample()])
     if len(final) > 1:
         yield time.time(), f"instances run different releases: {final}"
@@ -256,7 +256,7 @@ def _results(run, episode, role, commands):
             yield one.ended, f"{name} succeeded with bad input"
         others = [other for other in deployments if other is not one]
         is_last = all(other.ended < one.began for other in others)
-        if is_last and "--rollback" in one.words and (target := re.search(r"rolling back to (\S+)", one.output)):
+        if is_last and one.words[1] == "rollback" and (target := re.search(r"rolling back to (\S+)", one.output)):
             version = run.bed.book.role_info("site").version
             has_verdict = one.status == 0 or re.search("is over, but|was rolled back|has failed: ", one.output)
             if has_verdict and (one.status == 0) != (version == target[1]):

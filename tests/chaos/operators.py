@@ -123,7 +123,7 @@ def deploy_compose(run, node, fault):
 
 
 def roll_back(run, node, fault):
-    run.operators.call("manor", "deploy", "site", "--rollback", kill_after=fault.kill_after)
+    run.operators.call("manor", "rollback", "-p", "site", kill_after=fault.kill_after)
 
 
 def _act_and_undo(run, fault, action, undo):

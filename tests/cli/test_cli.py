@@ -14,7 +14,6 @@ from manor import VERSION, cli
 from manor.cli import project
 from manor.cli.nodes import status
 from manor.cli.services import logs, tunnel
-from manor.compatibility.retired.unused.cli import wrong
 from manor.config.errors import ManorError
 from manor.http.client import Client, Failover, NoConnection
 from manor.provision.clusters import Cluster, ClusterFile, Host
@@ -26,16 +25,7 @@ def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.Captur
     assert cli.main([]) == 2
     assert cli.main(["--help"]) == 0
     output = capsys.readouterr().out
-    assert [name for name in cli.SUBCOMMANDS if f"\n  {name} " not in output] == ["remove"]
-
-
-def test_older_spellings_are_accepted_but_not_shown():
-    parser = cli._load("deploy").parser()
-    assert "--rollback" not in parser.format_help()
-    assert parser.parse_args(["--rollback"]).rollback
-    parser = cli._load("setup").parser()
-    assert "--remove" not in parser.format_help()
-    assert parser.parse_args(["--remove", "node2"]).remove == ["node2"]
+    assert [name for name in cli.SUBCOMMANDS if f"\n  {name} " not in output] == []
 
 
 @pytest.mark.parametrize("name", cli.SUBCOMMANDS)
@@ -121,7 +111,7 @@ def test_status_says_first_what_is_wrong() -> None:
     roles = {"site": {**site, "failed_versions": failed}}
     found = {
         "leader": "a", "nodes": nodes, "roles": roles, "measured": {"load": {"a": 0.5}, "memory": {"a": 0.25}},
-        "wrong": list(wrong({"leader": {"hostname": "a"}, "errors": {}}, nodes, roles)),
+        "wrong": ["b is dead", "site: 2 of web cannot be placed", "site: v3 was rolled back: 4 failures"],
     }  # fmt: skip
     assert list(status.describe(found)) == [
         "! b is dead",

@@ -1,4 +1,4 @@
-"""What `manor node` and `manor setup --remove` refuse, ask and say, before they change anything."""
+"""What `manor node` refuses, asks and says, before it changes anything."""
 
 from argparse import Namespace
 from types import SimpleNamespace

@@ -4,10 +4,12 @@ import msgspec
 import pytest
 
 from manor.client.conditions.rollout import Observation, Rollout, Row, Trouble
-from manor.compatibility.retired.deployment import describe_differences
-from manor.compatibility.retired.release_readers import read_versions
 from manor.deployment.execute.last_lines import process_log_lines, without_repeated_runs
+from manor.deployment.plan.planner import make_plan
+from manor.deployment.plan.steps import Wanted
+from manor.deployment.state import ProjectState
 from manor.model.output_page import OutputLine, OutputPage
+from manor.model.release import ReleaseSpec
 from manor.model.responses import InstanceInfo, Problem, RoleInfo
 
 UPDATE = {"from": "v1", "to": "v2", "step": "share 100%"}
@@ -210,8 +212,14 @@ def test_a_dry_run_replaces_only_what_the_scheduler_would():
             "commands": {"migrate": {"before-deploy": True}},
         },
     }
-    versions = read_versions({"v1": old, "v2": new}).usable
-    assert list(describe_differences(versions["v1"], versions["v2"])) == [
+
+    def describe(**counts):
+        state = ProjectState(
+            name="", version="v1", release=ReleaseSpec.read(old), manual_counts=counts, declares_itself=False
+        )
+        return list(make_plan(state, Wanted(release=ReleaseSpec.read(new))).describe())
+
+    assert describe() == [
         "would replace cache",
         "would scale db from 1 to 2",
         "would change `aliases` of db",
@@ -220,7 +228,7 @@ def test_a_dry_run_replaces_only_what_the_scheduler_would():
         "would add the job migrate",
         "would run migrate",
     ]
-    lines = list(describe_differences(versions["v1"], versions["v2"], manual_counts={"db": 3, "web": 0}))
+    lines = describe(db=3, web=0)
     assert (lines[1], lines[4]) == (
         "would leave db at 3, although the file says 2",
         "would update web, which stays stopped",

@@ -11,8 +11,8 @@ from manor.client.conditions import service_routing
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done, Waiting
-from manor.compatibility.retired.deployment import wait_until_ready
 from manor.deployment.execute import served_routes
+from manor.deployment.execute.verifier import verify_services
 from manor.deployment.release import DeployFailed
 from manor.lithos.formats.state import InstanceStatus
 from manor.model.ingress.routes import declared_routes
@@ -99,7 +99,7 @@ def test_a_port_may_open_after_the_health_check_has_passed():
 def test_a_volume_command_waits_for_the_port_and_only_warns_of_a_wrong_one(monkeypatch):
     def after_save(connection, _routes):
         lines = []
-        wait_until_ready(connection.agent, ["shop/web"], lines.append)
+        verify_services(connection.agent, ["shop/web"], lines.append, must_serve=False)
         return lines
 
     monkeypatch.setattr("manor.deployment.services.ClusterView.projects", {})  # so it counts as ready

@@ -13,7 +13,7 @@ import manor
 
 SOURCE = Path(manor.__file__).parent
 # The `cantal` command has a wrapper of its own, which returns `object`.
-EXEMPT = ("compatibility/", "cantal/command.py", "cantal/top.py")
+EXEMPT = ("cantal/command.py", "cantal/top.py")
 CLIENT = re.compile(r"(agent|client|connection|reads|snapshot)$")
 ROUTE = re.compile(r"f?'/v1/")
 METHOD = re.compile(r"'(GET|POST|PUT|DELETE)'$|method$")

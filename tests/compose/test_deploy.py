@@ -246,7 +246,7 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     (project / "compose.yaml").unlink()
     assert "nothing has changed" in manor("deploy")
 
-    assert "3 of 3 ready" in manor("deploy", "--rollback")
+    assert "3 of 3 ready" in manor("rollback")
     serves("web/", "first")
     serves("db:5432/starts", PASSWORD)  # started once
 

@@ -555,7 +555,7 @@ def holders_of(pipe: str) -> list[int]:
 
 
 def test_the_launcher_imports_next_to_nothing() -> None:
-    as_vagga = f"import sys; sys.path[:0] = {sys.path!r}; import manor; manor._Loader.adapts = False"
+    as_vagga = f"import sys; sys.path[:0] = {sys.path!r}"
     program = f"{as_vagga}; import manor.container.launch; print(*sys.modules)"
     shown = subprocess.run([sys.executable, "-S", "-c", program], capture_output=True, text=True, check=True)
     loaded = shown.stdout.split()

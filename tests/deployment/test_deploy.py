@@ -17,11 +17,10 @@ import msgspec
 import pytest
 
 from manor.cli import project
-from manor.cli.projects import deploy
+from manor.cli.projects import deploy, rollback
 from manor.client.conditions.rollout_status import Progress, summarize
 from manor.client.connection import Connection
 from manor.client.push import read_release
-from manor.compatibility.retired.deployment import start_rollbacks
 from manor.config.errors import ManorError
 from manor.delivery.progress import JsonDisplay, LinesDisplay
 from manor.deployment.assemble import build_images
@@ -30,7 +29,7 @@ from manor.deployment.assemble.from_images import release_of
 from manor.deployment.execute import follow, last_lines, updates, upload
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.plan import release_diff
-from manor.deployment.plan.requests import deployment_of
+from manor.deployment.plan.requests import deployment_of, rollback_of
 from manor.deployment.plan.rollback_target import previous_version
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.session import Session
@@ -189,10 +188,8 @@ def test_a_rollback_turns_an_update_back_that_is_under_way(monkeypatch: pytest.M
     monkeypatch.setattr(Client, "get", get)
     monkeypatch.setattr(Client, "send", lambda *asked: said.append(asked[3]))
     monkeypatch.setattr(Cluster, "any_agent", lambda _: Client("a"))
-    monkeypatch.setattr(deploy, "choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
-    found = Path(), project.Project(roles={"site": project.ProjectRole(image="")})
-    monkeypatch.setattr(deploy, "find_project", lambda _: found)
-    assert deploy.main(["--rollback", "--json"]) == 0
+    monkeypatch.setattr("manor.cli.project.choose_cluster", lambda _: Cluster("c", Path("/nonexistent"), ClusterFile()))
+    assert rollback.main(["-p", "site", "--json"]) == 0
     assert said == [{"role": "site", "action": "revert", "request_id": ANY}]
     assert answers == []
 
@@ -414,16 +411,13 @@ def test_a_node_compares_a_release_only_if_it_has_the_running_images(tmp_path, i
 
 def test_a_rollback_goes_to_the_named_version_or_nowhere():
     role = {"version": "v3", "versions": ["v3", "v2", "v1"], "rollback_to": "v2"}
-    sent = []
 
     @decoding
     def get(path):
         return {} if path.startswith("/v1/nodes") else {"site": role} if path == "/v1/roles" else release_base({})
 
-    agent = SimpleNamespace(get=get, send_action=sent.append)
+    connection = Connection(SimpleNamespace(get=get))
     with pytest.raises(DeployFailed, match="do not keep a release v0; they keep v3, v2, v1"):
-        start_rollbacks(agent, ["site"], "v0", LinesDisplay())
-    assert start_rollbacks(agent, ["site"], "v1", LinesDisplay()) == {"site": "v1"}
-    assert start_rollbacks(agent, ["site"], "v3", LinesDisplay()) == {"site": "v3"}  # runs already
-    action = {"role": "site", "action": "rollback", "version": "v1", "exact": True}
-    assert sent == [action | {"accepted_hazards": [], "request_id": ANY}]
+        rollback_of(connection, "site", "v0")
+    for version in ("v1", "v3"):
+        assert rollback_of(connection, "site", version).wanted.rollback_to == version

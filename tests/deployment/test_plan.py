@@ -73,7 +73,7 @@ WITHOUT_A_PLAN = {
     " status alerts doctor login token ci env key certificate sandbox push encrypt package demo completion",
     "continue an update that `manor deploy` has planned": "proceed",
     "act on nodes": "setup node storage",
-    "only remove a whole project": "down remove wait",
+    "only remove a whole project": "down wait",
     "deploy through `manor deploy`, or start dependencies as declared": "run",
     "have the plans of `volume_operations`, and need real nodes": "backup volumes",
 }

@@ -4,25 +4,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.compatibility.retired.deployment.rollout import describe_ports, site_urls
 from manor.deployment.assemble.route_check import check_release_routes
 from manor.deployment.findings import Review
 from manor.deployment.release import DeployFailed
-from manor.model.responses import CertificateInfo
+from manor.deployment.routes import describe_routes, routes_of
 from tests.client.responses import decoding
 from tests.compose.unbuilt_release import release_with
-
-
-def test_a_domain_that_gets_no_certificate_is_shown_with_http():
-    certificates = [CertificateInfo(domain="a.test"), CertificateInfo(domain="b.test", source="own")]
-    agent = SimpleNamespace(get=decoding(lambda _: certificates))
-    assert site_urls(agent, ["a.test", "b.test"]) == ["http://a.test", "https://b.test"]
 
 
 def test_published_ports_are_listed_by_service():
     daemons = {"web": {"publish": ["8000:80", "5353:53/udp"]}, "db": {}}
     release = release_with({"role": {"daemons": daemons}})
-    assert describe_ports(release) == ["shop/web is published on port 8000, port 5353/udp"]
+    assert describe_routes(routes_of(release)) == ["shop/web is published on port 8000, port 5353/udp"]
 
 
 def agent_with_ports(count):

@@ -5,7 +5,7 @@ import runpy
 
 import pytest
 
-from manor.cli import HIDDEN_SUBCOMMANDS, SUBCOMMANDS
+from manor.cli import SUBCOMMANDS
 from tests.docs.pages import DOCS, write_files
 
 PAGES = sorted(DOCS.rglob("*.md"))
@@ -38,7 +38,7 @@ def test_no_page_needs_sphinx():
 
 def test_the_reference_has_every_command():
     listed = re.findall(r"(?m)^### `manor (\S+)`$", (DOCS / "reference/manor.md").read_text())
-    assert sorted(listed) == sorted(SUBCOMMANDS.keys() - HIDDEN_SUBCOMMANDS.keys())
+    assert sorted(listed) == sorted(SUBCOMMANDS)
 
 
 def test_only_the_defaults_of_a_table_are_replaced(generate, tmp_path):

@@ -16,7 +16,7 @@ import pytest
 import yaml
 from pyrage import x25519
 
-from manor.cli.nodes import membership
+from manor.cli.nodes.removal import NodeRemoval
 from manor.cli.nodes.setup import main
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
@@ -140,14 +140,14 @@ def test_a_host_stays_in_the_list_until_its_cluster_has_forgotten_it(
     reach_machines(monkeypatch)
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: (_ for _ in ()).throw(NoConnection("web1 is busy")))
     with pytest.raises(NoConnection):
-        membership.remove_node(cluster, "web2", LinesDisplay())
+        NodeRemoval(cluster, LinesDisplay()).remove(hosts[1])
     assert cluster.file.hosts == hosts
     monkeypatch.setattr(
         Cluster,
         "any_agent",
         lambda *_: SimpleNamespace(get=decoding(lambda path: {"peers": []} if path == "/v1/peers" else {"web1": {}})),
     )
-    membership.remove_node(cluster, "web2", LinesDisplay())
+    NodeRemoval(cluster, LinesDisplay()).remove(hosts[1])
     assert cluster.file.hosts == hosts[:1]
 
 
@@ -354,16 +354,6 @@ def test_a_downgrade_must_be_requested():
     with pytest.raises(ManorError, match=r"a: has manor 99.0, which is newer .* --allow-downgrade"):
         setup.choose_packages(machines, main.parser().parse_args([]))
     assert "a" in setup.choose_packages(machines, main.parser().parse_args(["--allow-downgrade"]))
-
-
-def test_a_dry_run_removes_no_node(tmp_path, monkeypatch, capsys):
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    cluster = Cluster.open("default", create=True)
-    cluster.file.hosts, cluster.file.ssh = (Host(login="a", name="a", address=""),), "false"
-    cluster.save()
-    assert main(["--remove", "a", "--dry-run"]) == 0
-    assert capsys.readouterr().out == "a: would be drained and removed\n"
-    assert Cluster.open("default").file == cluster.file
 
 
 @pytest.mark.parametrize(

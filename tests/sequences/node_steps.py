@@ -50,9 +50,8 @@ def remove(run, step):
     is_obstructed = any(bed.copies(key, model.up) != {node} for key in moving)
     may_refuse = is_obstructed or not all(map(model.is_available, model.volumes))
     statuses = (1,) if model.members == {node} else (0, 1) if may_refuse else (0,)
-    words = ("setup", "--remove") if step.subject == "setup" else ("node", "remove")
     with run.writing():
-        done = run.manor(*words, node, statuses=statuses)
+        done = run.manor("node", "remove", node, statuses=statuses)
     if done.returncode == 1 and 1 in statuses and bed.file(node, "/etc/manor/cluster.key").exists():
         return
     model.leave(node)

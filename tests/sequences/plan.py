@@ -256,7 +256,7 @@ def _node_steps(run, who):
             yield Step("drain", who, node)
         keeps_majority = 2 * (len(model.up) - 1) > len(model.members) - 1
         if (keeps_majority and model.active - {node}) or (model.members == {node} and model.volumes_on(node)):
-            yield from (Step("remove", who, node, command) for command in ("node", "setup"))
+            yield Step("remove", who, node)
         if keeps_majority and model.active - {node} and model.volumes_on(node):
             yield Step("abandon", who, node)
 

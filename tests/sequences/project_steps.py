@@ -237,7 +237,7 @@ def start(run, step):
 def remove_project(run, step):
     project = run.model.projects[step.subject]
     with run.writing():
-        run.manor("remove", project.name)
+        run.manor("down", "-p", project.name, "--yes")
     project.is_deployed = False
     services = {project.database, project.web}
     run.may_stop |= services

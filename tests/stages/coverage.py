@@ -18,7 +18,6 @@ PACKAGES = {
     "cantal": "verwalter/health web system/test_demo.py",
     "ceph": "storage machines/test_storage.py",
     "cli": f"{_DEPLOYMENTS} {_NODES} backup deployment portable restores",
-    "compatibility": _UPGRADES,
     "compose": f"{_DEPLOYMENTS} system/test_upgrade_compose.py vagga/dockerfiles/test_compose_access.py",
     "container": f"{_CONTAINERS} machines vagga",
     "databases": f"{_DATA} compose lithos verwalter/render",

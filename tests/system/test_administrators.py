@@ -111,7 +111,7 @@ def test_two_computers_share_a_cluster(tmp_path):
         assert contents(DEFAULT_SANDBOX_PUBLIC_KEY) == {f"{x25519.Identity.from_str(new_identity).to_public()}\n"}
 
         # A stale computer brings back neither the key nor a node.
-        ann.manor("setup", "--remove", "node3")
+        ann.manor("node", "remove", "node3")
         assert "node3 is no longer in the cluster" in bob.manor("setup").stdout
         assert not cluster.file("node3", CLUSTER_KEY).exists()
         assert contents(CLUSTER_KEY, "node1", "node2") == {new_key}

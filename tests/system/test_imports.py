@@ -17,7 +17,7 @@ UNNEEDED = {
     "manor.vagga.image_store.store manor.deployment.plan.planner "
     "manor.deployment.execute.plan_steps manor.deployment.assemble.native_project manor.client.conditions.services "
     "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
-    "manor.compatibility manor.lithos.process_config manor.model.health.problems manor.provision.record "
+    "manor.lithos.process_config manor.model.health.problems manor.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
     "manor.deployment.assemble.compose_project": "manor.databases.engines",
     "manor.lithos.network.name_server": "msgspec",
@@ -32,7 +32,7 @@ DECODED_BY_DEPLOY = ("compose.spec", "lithos.formats.container", "model.reports"
 
 
 def loaded_by(*modules):
-    program = f"import sys, manor; manor._Loader.adapts = False; import {', '.join(modules)}; print(*sys.modules)"
+    program = f"import sys; import {', '.join(modules)}; print(*sys.modules)"
     return set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
 
 

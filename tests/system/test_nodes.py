@@ -206,7 +206,7 @@ def remove(operator):
     operator.database("echo june > /data/row")
     for name in ("node1", "node2"):
         operator.manor("node", "drain", name)
-    assert "cannot move volume shop/data off node3" in operator.manor("setup", "--remove", "node3", status=1).stderr
+    assert "cannot move volume shop/data off node3" in operator.manor("node", "remove", "node3", status=1).stderr
     operator.manor("node", "activate", "node2")
     cluster.run("node3", "mkdir", "-p", "/var/lib/verwalter/backups/shop")
     assert "two nodes do not fail over" in operator.follow("Removing a node")[0]

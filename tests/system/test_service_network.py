@@ -293,7 +293,7 @@ def lose_a_node(user):
     wait_until(lambda: not has_client(), "the end of the dead node's connection")
     ended = "Ended [1-9][0-9]* connections of dead nodes"  # rather than the server's own timeout
     wait_until(lambda: re.search(ended, user.cluster.run("node2", "sh", "-c", LITHOS_LOG)), "lithos to say so")
-    user.manor("setup", "--remove", "node3")
+    user.manor("node", "remove", "node3")
     allowed = user.cluster.run("node1", "wg", "show", "manor0", "allowed-ips").split()[1::2]
     assert set(allowed) - {"(none)"} == {"10.212.0.2/32"}  # a peer without addresses announces the removal
     wait_until(lambda: all(user.fetch() == "v2" for _ in range(8)), user.describe)

@@ -261,7 +261,7 @@ def test_volume_backups_reach_a_second_node_and_restore_after_the_project_was_re
     declare("[]")
     wait_until(lambda: copied(".tar.gz"), "an archive is copied", within_s=180, tolerate=NODE_ERRORS)
 
-    project.succeed("remove", "shop")
+    project.succeed("down", "-p", "shop", "--yes")
     project.volumes("save", "data", tmp_path / "data.tar.gz", "--last-backup")
     starts = project.cluster.file(project.holders()[0], "/var/lib/manor/volumes/shop/data/starts")
     starts.unlink()

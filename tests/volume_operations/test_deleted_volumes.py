@@ -7,13 +7,14 @@ import msgspec
 import pytest
 
 from manor.cli.nodes import removal as node_removal
-from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.responses import Leader, Status
 from manor.model.views.volumes import Inventory
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations import load, restore
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.load import activate
 from manor.volume_operations.submission import Operations
 from manor.volumes.pin import VolumePin
 from tests.client.responses import decoding
@@ -32,7 +33,7 @@ def transfer_reading(*pins):
             return Status(leader=Leader(hostname="a"))
         return {"data": {"state": {"_cluster": {"volumes": msgspec.to_builtins(next(reads, {}))}}}}
 
-    transfer = Transfer(None, SimpleNamespace(get=get), print)
+    transfer = VolumeAccess(None, SimpleNamespace(get=get), print)
     transfer.on_node = lambda *_: ""
     return transfer
 
@@ -51,7 +52,7 @@ def test_a_node_removal_goes_on_with_the_other_volumes(tmp_path, monkeypatch):
 def test_a_load_says_that_nothing_was_loaded(monkeypatch):
     monkeypatch.setattr(Operations, "are_available", lambda *_: True)
     with pytest.raises(ManorError, match="shop/data was deleted during the upload, so nothing was loaded"):
-        transfer_reading().activate(KEY, "a")
+        activate(transfer_reading(), KEY, "a")
 
 
 def test_a_load_into_a_shipped_directory_uses_the_pin_that_it_waited_for():

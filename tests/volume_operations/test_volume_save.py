@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.deployment.execute import replicated_volumes
 from manor.model.cluster_actions import UnlockVolume
@@ -18,7 +17,8 @@ from manor.model.reports import NodeReport
 from manor.model.responses import NodeInfo
 from manor.model.views.storage import ReplicatedVolume
 from manor.model.views.volumes import Inventory, VolumeInfo
-from manor.volume_operations.save import SaveRequest, save_volume
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.save import SaveRequest, save_volume, write_archive
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
 from manor.volumes.replication import PoolHealth, Replication, Stage
@@ -36,7 +36,7 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
     volume.mkdir()
     (volume / "rows").write_bytes(DATA)
 
-    class LocalTransfer(Transfer):
+    class LocalTransfer(VolumeAccess):
         def apply(self, action):
             sizes[action.name()] = target.stat().st_size
             if isinstance(action, UnlockVolume):
@@ -59,7 +59,7 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
     report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
     agent = SimpleNamespace(get=decoding(lambda _: {"node1": NodeInfo(state="alive", report=report)}))
     with target.open("wb") as output:
-        LocalTransfer(None, agent, print).save("shop/data", "node1", output)
+        write_archive(LocalTransfer(None, agent, print), "shop/data", "node1", output)
 
 
 @pytest.mark.parametrize("is_old", [False, True])
@@ -91,7 +91,7 @@ def test_an_error_of_a_current_node_is_reported_before_anything_stops(tmp_path):
     [({"error": "Ceph has not responded"}, "unavailable on node1: Ceph has not"), ({"node": "node2"}, "has moved")],
 )
 def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_path, monkeypatch, later, message):
-    class StalledTransfer(Transfer):
+    class StalledTransfer(VolumeAccess):
         def command(self, node, operation, key):
             return ["sleep", "600"]
 
@@ -109,7 +109,7 @@ def test_it_does_not_wait_for_a_replicated_volume_that_its_node_has_lost(tmp_pat
     transfer = StalledTransfer(None, agent, print)
     assert transfer.pins()["shop/data"].is_movable
     with pytest.raises(ManorError, match=message), open(tmp_path / "saved", "wb") as output:
-        transfer.save("shop/data", "node1", output)
+        write_archive(transfer, "shop/data", "node1", output)
     assert list(states) == []
 
 

@@ -16,7 +16,6 @@ import pytest
 from manor.backup.volume_mount import mount_privately
 from manor.cli.data.volumes import Volumes
 from manor.cli.nodes import removal
-from manor.compatibility.retired.cli.volume_transfer import Transfer
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.model.actions import ActionResult
@@ -25,8 +24,10 @@ from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
 from manor.volume_operations import legacy, move
-from manor.volume_operations.load import LoadPlan, LoadRequest, prepare_load, run_load
-from manor.volume_operations.save import _new_file
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.load import LoadPlan, LoadRequest, activate, prepare_load, run_load
+from manor.volume_operations.move import MoveRequest, move_data
+from manor.volume_operations.save import _new_file, write_archive
 from manor.volume_operations.sources import stage
 from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.disk.volume import Volume
@@ -43,7 +44,7 @@ class Killed(BaseException):
     """Like SIGKILL, it runs no cleanup."""
 
 
-class Nodes(Transfer):
+class Nodes(VolumeAccess):
     """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
 
     def __init__(self, directory, names=("data",), options=()):
@@ -63,6 +64,13 @@ class Nodes(Transfer):
             self.data("n1", name).mkdir(parents=True)
         edit_input(self.play, self.write_and_report)
         settle(self.play)
+
+    def move(self, key, target):
+        move_data(self, MoveRequest(volume=key, target=target))
+
+    def load(self, key, node, archive):
+        self.on_node(node, "extract-gzip", key, stdin=archive)
+        activate(self, key, node)
 
     def data(self, host, name="data"):
         return self.directory / host / "volumes" / name
@@ -243,16 +251,16 @@ def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_p
     data = nodes.data("n1")
     add_odd_files(data)
     with whole.open("wb") as file:
-        nodes.save(KEY, "n1", file)
+        write_archive(nodes, KEY, "n1", file)
     (data / "later").touch()
     cut.write_bytes(whole.read_bytes()[:-20])
     with cut.open("rb") as file, pytest.raises(ManorError, match="unexpected end of file"):
-        nodes.load(KEY, "n1", file, gzip=True)
+        nodes.load(KEY, "n1", file)
     with pytest.raises(ManorError, match="incomplete"):
         Volume(data).activate(nodes.id)
     nodes.assert_serves_all_rows_on("n1")
     with whole.open("rb") as file:
-        nodes.load(KEY, "n1", file, gzip=True)
+        nodes.load(KEY, "n1", file)
     assert_odd_files(data)
     assert not (data / "later").exists() and len(list(data.parent.glob(".replaced/*/later"))) == 1
 
@@ -341,7 +349,7 @@ def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_p
 
     nodes.id = ids["second"]
     nodes.steps_left = float("inf")
-    nodes.activate(KEY, "n1")
+    activate(nodes, KEY, "n1")
     assert (nodes.data("n1") / "rows").read_text().startswith("second")
 
 
@@ -361,7 +369,7 @@ def test_load_takes_a_directory_here_or_on_a_node_and_a_missing_one_changes_noth
     source.mkdir()
     add_odd_files(source)
     stage(nodes, KEY, "n1", Path(f"{place}{source}"))
-    nodes.activate(KEY, "n1")
+    activate(nodes, KEY, "n1")
     assert_odd_files(nodes.data("n1"))
     assert_odd_files(source)
 

@@ -78,12 +78,8 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "completion": ("manor.cli.completion:main", "print a completion script for a shell"),
     },
 }
-# Released commands that the help leaves out, because another one does their task.
-HIDDEN_SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {
-    "remove": ("manor.cli.projects.down:remove", "stop a project by its name, without asking"),
-}
 SUBCOMMANDS: Final[Mapping[str, tuple[str, str]]] = {
-    name: command for group in (*_GROUPS.values(), HIDDEN_SUBCOMMANDS) for name, command in group.items()
+    name: command for group in _GROUPS.values() for name, command in group.items()
 }
 
 
@@ -168,7 +164,7 @@ def _unknown(name: str) -> str:
 
     if name in COMMANDS:
         return f"manor: there is no `{name}`; {COMMANDS[name]}"
-    matches = get_close_matches(name, SUBCOMMANDS.keys() - HIDDEN_SUBCOMMANDS.keys(), 1)
+    matches = get_close_matches(name, SUBCOMMANDS, 1)
     guess = "".join(f"did you mean `{match}`? Otherwise " for match in matches)
     return f"manor: unknown subcommand `{name}`; {guess}see `manor --help`"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from manor.cli import HIDDEN_SUBCOMMANDS, SUBCOMMANDS
+from manor.cli import SUBCOMMANDS
 from manor.cli.runner import Command, Context, Parser
 from manor.packaging.manuals import WRITERS, help_of, options_of
 
@@ -12,8 +12,7 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> None:
-    listed = [name for name in SUBCOMMANDS if name not in HIDDEN_SUBCOMMANDS]
-    options = {name: options_of(help_of("manor.cli:main", "manor", name)) for name in listed}
+    options = {name: options_of(help_of("manor.cli:main", "manor", name)) for name in SUBCOMMANDS}
     print(WRITERS[context.options.shell]("manor", ["--help", "--version"], options), end="")
 
 

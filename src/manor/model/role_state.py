@@ -6,8 +6,6 @@ default that keeps the older version's decisions valid. For the same reason an u
 
 A merge takes the slots from one parent, because they only make sense together with its update. Operators' settings
 are merged one by one, and the latest wins. Each node keeps the placements that it has applied.
-
-`unproven`, `excused` and `excused_starts` keep their released names: no alias would reach `msgspec.structs.replace`.
 """
 
 import contextlib

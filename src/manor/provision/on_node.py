@@ -96,7 +96,7 @@ def with_default_sandbox_key(wanted: Request) -> Request:
 
 def apply(wanted: Request, told: Result) -> None:
     is_new = wanted.is_returning or not (ETC / "manor/cluster.key").exists()
-    if is_new:  # `manor setup --remove` disables the units
+    if is_new:  # `manor node remove` disables the units
         subprocess.run(["systemctl", "enable", "--quiet", *DAEMONS], stdout=subprocess.DEVNULL)
     if wanted.is_returning and STORAGE_CONFIG.exists():
         suspend_agent()  # the cluster may have another Ceph by now; `manor storage enable` checks that

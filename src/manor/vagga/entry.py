@@ -10,10 +10,8 @@ import _signal  # type: ignore[import-not-found]  # `signal` costs 4 ms
 import os
 import sys
 
-# `from package import module` would first look for a deprecated name, and load the alias table.
-import manor.vagga.warm_start.plan_cache as plan_cache
-import manor.vagga.warm_start.runner as runner
 from manor.container.launch import LaunchFailed
+from manor.vagga.warm_start import plan_cache, runner
 
 
 def main() -> int:

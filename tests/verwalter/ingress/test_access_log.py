@@ -2,9 +2,9 @@
 
 import time
 
-from manor.compatibility.retired.unused.verwalter import parse_lines
 from manor.lithos.process_config import OutputReader
 from manor.verwalter.ingress.access_log import KEEP_S, AccessLog
+from manor.verwalter.ingress.metrics import _group_lines, _split_lines
 
 
 def test_logs_are_bounded_and_a_follower_misses_nothing(tmp_path):
@@ -19,6 +19,11 @@ def test_logs_are_bounded_and_a_follower_misses_nothing(tmp_path):
     assert len(list(tmp_path.glob("*/*"))) == 8
     log.expire(time.time() + KEEP_S + 60)
     assert not list(tmp_path.glob("*/*"))
+
+
+def parse_lines(block):
+    heads, texts, rest = _split_lines(block)
+    return *_group_lines(heads, texts), rest
 
 
 def test_lines_are_counted_and_grouped_by_service_in_order():

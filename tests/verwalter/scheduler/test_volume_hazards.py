@@ -7,10 +7,8 @@ import sys
 
 import pytest
 
-from manor.compatibility.retired.updates import revert_update
 from manor.http.client import Client
 from manor.verwalter import ctl
-from manor.verwalter.scheduler.roles import rollout
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import answer_to
 from tests.verwalter.scheduler.test_watch import HALF, problems, report
@@ -181,12 +179,3 @@ def test_verwalter_ctl_asks_on_a_terminal_and_warns_a_script(shop, monkeypatch, 
     status = ctl.main(["update", "shop", *words.split()])
     assert "".join(capsys.readouterr()).count(OUTDATED) == 1
     assert (status, shop.run(60)) == (int(version == "v2"), version)
-
-
-def test_the_released_revert_pauses_an_update_that_has_served_on_another_volume(shop, monkeypatch):
-    monkeypatch.setattr(rollout, "judge_update", lambda *_: None)
-    deploy(shop, {"db": mounting("new"), "web": {"image": "broken"}})
-    monkeypatch.setattr(rollout, "judge_update", lambda role, *_: revert_update(role, "web has failed"))
-    shop.run(30)
-    assert shop.state.update.reason == f"web has failed; it is not rolled back, because {OUTDATED}"
-    assert databases(shop) == ["db.v2"]

@@ -8,15 +8,11 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.findings import print_findings
-
-if TYPE_CHECKING:  # at run time, `Finding` is the released class here
-    from manor.findings import Finding
+from manor.findings import Finding, print_findings
 
 
 def _arguments(parser: Parser) -> None:

@@ -6,12 +6,10 @@ import argparse
 import dataclasses
 from pathlib import Path
 
-from manor.cli.nodes.membership import remove_node
 from manor.cli.runner import Command, Context, Parser
 from manor.model.ingress.proxies import TrustedProxies, parse_proxies
 from manor.provision import wireguard
 from manor.provision.clusters import DEFAULT, Cluster
-from manor.provision.members import refresh_members
 from manor.provision.planning import SetupOptions
 from manor.provision.setup import setup
 
@@ -52,7 +50,6 @@ def _arguments(parser: Parser) -> None:
         help="proxies in front of the ingress: address ranges, `cloudflare`, `proxy-protocol`; or `none` (remembered)",
     )  # fmt: skip
     add("--allow-downgrade", action="store_true", help="install even on nodes that have a newer version")
-    add("--remove", action="append", default=[], help=argparse.SUPPRESS)  # a released spelling of `manor node remove`
     add("--dry-run", action="store_true", help="check the machines and show what would be done")
     add("--cluster", metavar="NAME", default=DEFAULT, help="cluster to create or update (default: %(default)s)")
 
@@ -60,14 +57,8 @@ def _arguments(parser: Parser) -> None:
 def _run(context: Context) -> int:
     options = context.options
     cluster = dataclasses.replace(Cluster.open(options.cluster, create=True), prefers_saved_token=True)
-    if not options.remove:
-        wanted = {field.name: getattr(options, field.name) for field in dataclasses.fields(SetupOptions)}
-        return setup(cluster, SetupOptions(**wanted), context.display)
-    if not options.dry_run:
-        refresh_members(cluster)
-    for login in options.remove:
-        remove_node(cluster, login, context.display, dry_run=options.dry_run)
-    return 0
+    wanted = {field.name: getattr(options, field.name) for field in dataclasses.fields(SetupOptions)}
+    return setup(cluster, SetupOptions(**wanted), context.display)
 
 
 main = Command(

@@ -6,7 +6,6 @@ They are imported while the connection opens, because both take most of a small 
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -44,7 +43,6 @@ def _arguments(parser: Parser) -> None:
     until = parser.add_mutually_exclusive_group().add_argument
     until("--no-follow", action="store_true", help="exit once the updates have started")
     until("--wait-for-verdict", action="store_true", help="wait until the release is judged, and fail if it is worse")
-    add("--rollback", action="store_true", help=argparse.SUPPRESS)  # a released spelling of `manor rollback`
     add("--pull", action="store_true", help="fetch base images and downloads again")
     add_builder_option(parser)
     add("--backup", action="store_true", help="back up the volumes first, and stop if that fails; needs root on nodes")
@@ -146,11 +144,6 @@ def _connect(cluster_name: str | None, display: Display) -> Session:
 
 
 def _change(session: Session, project: Deployable[Any], options: DeployOptions) -> dict[str, str]:
-    if options.rollback:
-        from manor.cli.projects.rollback import roll_back_projects
-
-        roll_back_projects(session, project.names, options)
-        return {}
     from manor.deployment import deploy as pipeline
     from manor.volume_operations.project_data import ProjectData
 

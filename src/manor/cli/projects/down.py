@@ -1,4 +1,4 @@
-"""`manor down` and `manor remove`: take a whole project off the cluster."""
+"""`manor down`: take a whole project off the cluster."""
 
 from __future__ import annotations
 
@@ -51,10 +51,6 @@ def _down_arguments(parser: Parser) -> None:
     add("-y", "--yes", action="store_true", help="do not ask for confirmation; a script needs this")
     add("--dry-run", action="store_true", help="only list what would be stopped and deleted")
     add_local_option(parser)
-
-
-def _remove_arguments(parser: Parser) -> None:
-    parser.add_argument("name", metavar="PROJECT", help="the name of the project, or role")
 
 
 def _down(context: Context) -> None:
@@ -194,13 +190,5 @@ down = Command(
     _down,
     _down_arguments,
     project=True,
-    interrupted=changes.NONE_MADE,
-)
-remove = Command(
-    "remove",
-    "Stop all services and cron jobs of a project, without asking. Its volumes are kept, and `manor deploy` starts it "
-    "again.",
-    lambda context: remove_project(context.agent, context.options.name, is_running=context.is_running),
-    _remove_arguments,
     interrupted=changes.NONE_MADE,
 )

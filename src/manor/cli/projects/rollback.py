@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
 from manor.client.connection import Connection
@@ -29,31 +27,21 @@ def _arguments(parser: Parser) -> None:
 
 
 def _run(context: Context) -> None:
-    options = context.options
-    project = context.project.name
-    display = context.display if options.verbose or options.json else QuietDisplay(context.display)
-    roll_back_projects(
-        Session(Connection(context.agent), display, context.cluster), [project], ChangeOptions.of(options)
-    )
-
-
-def roll_back_projects(session: Session, projects: Sequence[str], options: ChangeOptions) -> None:
     """Roll back. After a rollback that has failed or was interrupted, the same command has the same target."""
-    assert session.cluster is not None
-    notes = {project: UnconfirmedRollback(session.cluster, project) for project in projects}
-    changes = []
-    for project in projects:
-        version = options.version or _unfinished_target(session, project, notes[project])
-        changes.append(rollback_of(session.connection, project, version, dry_run=options.dry_run))
-    plans = accept_changes(session, changes, options, check_logins(session, changes, options))
+    project = context.project.name
+    display = context.display if context.options.verbose or context.options.json else QuietDisplay(context.display)
+    session = Session(Connection(context.agent), display, context.cluster)
+    options = ChangeOptions.of(context.options)
+    note = UnconfirmedRollback(context.cluster, project)
+    version = options.version or _unfinished_target(session, project, note)
+    change = rollback_of(session.connection, project, version, dry_run=options.dry_run)
+    plans = accept_changes(session, [change], options, check_logins(session, [change], options))
     if options.dry_run:
         return
     if options.version is None:
-        for change in changes:
-            notes[change.state.name].record(change.role, change.wanted.rollback_to)
-    carry_out(session, changes, plans, options)
-    for note in notes.values():
-        note.clear()
+        note.record(change.role, change.wanted.rollback_to)
+    carry_out(session, [change], plans, options)
+    note.clear()
 
 
 def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:

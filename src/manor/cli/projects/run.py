@@ -45,26 +45,7 @@ def _arguments(parser: Parser) -> None:
     add("--no-deps", action="store_true", help="do not start or wait for the services that it depends on")
 
 
-def _take_late_cluster(options: argparse.Namespace) -> None:
-    """Move a `--cluster` from the container's command to the options.
-
-    `manor run ROLE --cluster NAME COMMAND` is a released form.
-    """
-    match options.words:
-        case ["--cluster", name, *rest]:
-            options.cluster = name
-            options.words = _without_separator(rest)
-        case [word, *rest] if word.startswith("--cluster="):
-            options.cluster = word.partition("=")[2]
-            options.words = _without_separator(rest)
-
-
-def _without_separator(words: list[str]) -> list[str]:
-    return words[1:] if words[:1] == ["--"] else words
-
-
 def _run(context: Context) -> int:
-    _take_late_cluster(context.options)
     apply_input_option(context.options)
     while True:
         try:
@@ -84,7 +65,9 @@ def _plan_and_run(context: Context) -> int:
         if options.build:
             context.usage_error(f"with --build, write {options.service}/{options.words[0]}")
         command, *arguments = options.words
-        return _run_declared_command(context, view, options.service, [command, *_without_separator(arguments)])
+        if arguments[:1] == ["--"]:
+            del arguments[0]
+        return _run_declared_command(context, view, options.service, [command, *arguments])
     project, service = _select_service(context, view)
     local = context.project.compose if context.project.compose_name == project else None
     if options.build and local is None:

@@ -72,10 +72,6 @@ class RoleRound:
     awaits_majority: bool = False
     previous_schedule: Mapping[str, Any] = field(default_factory=dict, repr=False, kw_only=True)
 
-    # Only released programs use these two; see `compatibility/retired/updates.py`.
-    wrong_ports: dict[str, str] = field(default_factory=dict, kw_only=True)
-    failed_daemons: dict[str, str] = field(default_factory=dict, kw_only=True)
-
     @property
     def declaration(self) -> Role:
         """The field `role`, under a name that tells it apart from the `RoleRound` itself."""

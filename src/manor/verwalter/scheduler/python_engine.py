@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
 
-from manor import admit_outside_code
 from manor.model.schedule import hash_of
 from manor.verwalter.scheduler.engines import Log, Result, Run, SchedulerFailed, SchedulerLoadFailed, Sources, checked
 
@@ -52,7 +51,6 @@ class _FromMemory(importlib.abc.MetaPathFinder, importlib.abc.InspectLoader):
 
 
 def load(sources: Sources) -> Run:
-    admit_outside_code()
     sys.modules.pop("main", None)
     sys.meta_path.insert(0, _FromMemory(sources))
     random.seed(0)  # random numbers drawn while loading are the same on every node

@@ -1,1 +1,0 @@
-"""Released functions of `manor.cli`."""

@@ -1,1 +1,0 @@
-"""One table of changes for each package of manor, named after it."""
