@@ -62,11 +62,11 @@ def test_an_error_refuses_after_all_findings_are_printed_and_a_hazard_leaves_tha
     assert report_findings([hazard], lines.append) == "nothing was changed; add --yes"
     with pytest.raises(ManorError, match=r"^nothing was changed; switch b off$"):
         report_findings([hazard, error, Finding(Severity.NOTICE, "c is \x1b")], lines.append)
-    assert lines == ["warning: a still runs", "warning: a still runs", "b has a copy", "c is \\x1b"]
+    assert lines == ["hazard: a still runs", "hazard: a still runs", "b has a copy", "c is \\x1b"]
 
 
 def test_the_warnings_of_cantals_config_can_be_sent_in_its_status(tmp_path):
     (tmp_path / "rules").mkdir()
     (tmp_path / "rules/site.txt").touch()
     [warning] = json.loads(msgspec.json.encode(read_directory(tmp_path).warnings))
-    assert warning.startswith(f"{tmp_path}/rules/site.txt: warning: ignored; ")
+    assert warning.startswith(f"warning: {tmp_path}/rules/site.txt: ignored; ")

@@ -1,6 +1,10 @@
 """What a check finds, and the one place that prints it: as a line, in a table, or as JSON.
 
-Only an error that ends a command starts with the command's name. A warning starts with `warning:`.
+Where manor can do what Docker does, it does that, and finds nothing. Where it cannot, and data, access or the user's
+meaning is at stake, it finds a hazard or an error, before anything changes. A warning is only for what cannot hurt.
+
+Both go to standard error, as `warning: PLACE: CAUSE; REMEDY` and `hazard: PLACE: CAUSE; REMEDY`.
+Only an error that ends a command starts with the command's name.
 """
 
 from __future__ import annotations
@@ -18,9 +22,7 @@ from manor.config.errors import ManorError, visible
 class Severity(Enum):
     NOTICE = auto()
     WARNING = auto()
-    # A warning of the Compose compiler. It goes to standard error, like the compiler's errors.
-    DIAGNOSTIC = auto()
-    # A likely mistake, which the user may accept.
+    # It stops the command unless the user accepts it. Its remedy names the line that settles it for good.
     HAZARD = auto()
     ERROR = auto()
     # An error that is an outage, as in `manor status`.
@@ -30,6 +32,7 @@ class Severity(Enum):
 
 # The word for each severity in a table, which scripts also read as `verdict`.
 _VERDICTS: Final = {Severity.PASSED: "ok", Severity.ERROR: "lacking", Severity.CRITICAL: "lacking"}
+_LABELS: Final = {Severity.WARNING: "warning: ", Severity.HAZARD: "hazard: "}
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -42,8 +45,7 @@ class Finding(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         place = "" if self.at is None else f"{self.at}: "
-        label = "warning: " if self.severity in (Severity.WARNING, Severity.HAZARD) else ""
-        return f"{place}{label}{_with_remedy(self)}"
+        return f"{_LABELS.get(self.severity, '')}{place}{_with_remedy(self)}"
 
     @property
     def is_failure(self) -> bool:
@@ -62,6 +64,17 @@ def line_of(finding: Finding) -> str:
     return line
 
 
+def is_warning(line: str) -> bool:
+    """Return whether a line is a warning or a hazard, and so belongs on standard error."""
+    return line.startswith(tuple(_LABELS.values()))
+
+
+def print_line(line: str) -> None:
+    """Print a warning or a hazard on standard error, and any other line on standard output."""
+    # The line is one write, because several threads print.
+    print(f"{line}\n", end="", file=sys.stderr if is_warning(line) else sys.stdout, flush=True)
+
+
 def warning_text(message: str, remedy: str = "", *, at: object = None) -> str:
     """Return a warning to keep or send. msgspec cannot encode the `FindingLine` of `warning_line`."""
     return str(Finding(Severity.WARNING, message, at, remedy))
@@ -71,13 +84,9 @@ def warning_line(message: str, remedy: str = "", *, at: object = None) -> str:
     return line_of(Finding(Severity.WARNING, message, at, remedy))
 
 
-def warn(message: str, remedy: str = "", *, say: Callable[[str], None] | None = None) -> None:
+def warn(message: str, remedy: str = "", *, say: Callable[[str], None] = print_line) -> None:
     """Print a warning, by default on standard error."""
-    line = warning_line(message, remedy)
-    if say is None:
-        print(f"{line}\n", end="", file=sys.stderr, flush=True)  # in one write: several threads print
-    else:
-        say(line)
+    say(warning_line(message, remedy))
 
 
 def report_findings(

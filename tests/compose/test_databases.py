@@ -99,7 +99,7 @@ def test_a_dump_of_a_part_of_a_volume_is_announced(subpath, warnings):
 def test_only_the_database_loses_start_first(tmp_path):
     declared = {"db": {"update-order": "start-first"}, "web": {"update-order": "start-first", "instances": "3"}}
     ((name, warning),) = review(tmp_path, declared).items()
-    assert "compose.yaml:2:3: warning: `db` stops before its successor starts" in warning
+    assert "compose.yaml:2:3: `db` stops before its successor starts" in warning
     assert name == "db"
 
 

@@ -106,11 +106,11 @@ def test_the_shell_wins_only_over_a_reference(checkout, monkeypatch, line, value
     assert files.load("shop", Selection(), Diagnostics()).variables["TAG"] == value
 
 
-def test_the_remedy_for_a_removed_file_says_what_gets_past_strict(checkout):
+def test_the_remedy_for_a_removed_file_says_how_to_go_on(checkout):
     def load(*entries):
         return StoredFiles(checkout, ProjectEnv(entries=list(entries))).load("shop", Selection(), Diagnostics())
 
     running = record_sources(load(*split_file("extra.env", b"EXTRA=1", "env")))
     (hazard,) = find_lost_variables(running, load())
-    assert hazard.endswith("deploy once without --strict; otherwise see `manor env push extra.env -p shop`")
+    assert hazard.endswith("deploy once with --yes; otherwise see `manor env push extra.env -p shop`")
     assert find_lost_variables(record_sources(load()), load()) == []

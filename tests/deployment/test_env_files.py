@@ -23,15 +23,17 @@ def checkout(tmp_path, monkeypatch):
 
 
 def review(keys, name="staging", given=("staging.env",), deployed=()):
-    """Return what a deployment with --strict prints, and whether it stops."""
+    """Return what a deployment prints, and whether it stops."""
     secrets = "secrets: {key: {file: key.txt}}" if "secrets" in keys else ""
     Path("compose.yaml").write_text(f"name: shop\nservices: {{web: {{image: x, {keys}}}}}\n{secrets}")
     files = list(map(Path, given))
     project = load_project(Path.cwd(), os.environ, Selection(name=name, env_files=files), Diagnostics())
-    options = DeployOptions(project_name=name, env_file=files, strict=True)
+    options = DeployOptions(project_name=name, env_file=files)
     lines = []
+    review = Review(lines.append)
+    review.report(check_env_files(project, options, deployed))
     try:
-        Review.of(options, lines.append).report(check_env_files(project, options, deployed))
+        review.confirm()
     except DeployFailed:
         return lines, True
     return lines, False
@@ -52,7 +54,7 @@ def review(keys, name="staging", given=("staging.env",), deployed=()):
 )
 def test_shared_secrets_are_named(keys, how, shared, stops):
     (_, warning), has_stopped = review(keys, **how)
-    assert warning.startswith("warning: ") and f", from {shared}. " in warning
+    assert warning.startswith("hazard: " if stops else "warning: ") and f", from {shared}. " in warning
     assert has_stopped == stops
 
 

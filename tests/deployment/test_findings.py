@@ -3,32 +3,41 @@
 import pytest
 
 from manor.deployment.findings import Review
+from manor.deployment.options import ChangeOptions
 from manor.deployment.release import DeployFailed
 from manor.findings import Finding, Severity
 
 HAZARD = Finding(Severity.HAZARD, "data is left behind")
 
 
-def test_an_error_ends_a_check_after_its_earlier_findings(capsys):
+def test_an_error_ends_a_check_after_its_earlier_findings():
     def check():
         yield Finding(Severity.NOTICE, "pulling", "shop")
         yield Finding(Severity.WARNING, "anonymous", "compose.yaml:3:5")
-        yield Finding(Severity.DIAGNOSTIC, "ignored")
         yield Finding(Severity.ERROR, "too old", "shop")
         pytest.fail("the check went on")
 
     lines = []
     with pytest.raises(DeployFailed, match=r"^shop: too old$"):
         Review(lines.append).report(check())
-    assert lines == ["shop: pulling", "compose.yaml:3:5: warning: anonymous"]
-    assert capsys.readouterr() == ("", "ignored\n")
+    assert lines == ["shop: pulling", "warning: compose.yaml:3:5: anonymous"]
 
 
-@pytest.mark.parametrize("asks", [False, True])
-def test_a_hazard_is_printed_once_and_waits_only_for_a_question(asks):
+@pytest.mark.parametrize("flag", ["no_follow", "strict", "json", "dry_run"])
+def test_a_script_is_refused_after_it_has_seen_all_hazards(flag, monkeypatch):
+    monkeypatch.setenv("CI", "true")
     lines = []
-    review = Review(lines.append, asks=asks)
+    review = Review.of(ChangeOptions(**{flag: True}), lines.append)
+    review.report([HAZARD, Finding(Severity.HAZARD, "a port is open", "shop", "close it")])
+    with pytest.raises(DeployFailed, match=r"^nothing was changed; settle the 2 hazards above, or .* with --yes$"):
+        review.confirm()
+    assert lines == ["hazard: data is left behind", "hazard: shop: a port is open; close it"]
+
+
+def test_an_accepted_hazard_is_printed_once():
+    lines = []
+    review = Review.of(ChangeOptions(yes=True), lines.append)
     review.report([HAZARD])
-    assert bool(lines) is not asks
-    review.confirm(may_ask=False)
-    assert lines == ["warning: data is left behind"]
+    review.confirm_before_build()
+    review.confirm()
+    assert lines == ["hazard: data is left behind"]

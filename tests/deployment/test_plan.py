@@ -1,6 +1,7 @@
 """Every command that changes a project takes the path of plan, show, execute and verify, with every kind of mount."""
 
 import io
+import json
 import os
 import sys
 from dataclasses import dataclass, replace
@@ -59,7 +60,7 @@ class Case:
 
 CASES = {
     "deploy": Case("--no-build", "replace app (ORDER)"),
-    "rollback": Case("", "replace app (ORDER)", after="deploy --no-build"),
+    "rollback": Case("", "replace app (ORDER)", after="deploy --no-build --yes"),
     "restart": Case("shop/app", "restart app (ORDER)"),
     "scale": Case("shop/app=2", "scale app from 1 to 2", instances=2),
     "stop": Case("shop/app", "stop app", instances=0),
@@ -154,6 +155,8 @@ def check_plan(project, command):
             assert "runs a database server" in project.manor(f"{words} {options}", 1)
             assert not project.cluster.changes
         return
+    is_hazard = (command, project.kind) == ("scale", "image")
+    words += " --yes" * is_hazard
     plan = project.manor(f"{words} --dry-run")
     assert not project.cluster.changes, "a dry run has changed the cluster"
     output = project.manor(words)
@@ -161,19 +164,20 @@ def check_plan(project, command):
     assert f"shop: would {CASES[command].step.replace('ORDER', project.mount.order)}" in plan.splitlines()
     assert project.cluster.changes
     assert project.cluster.view().services("shop")["app"].ready == CASES[command].instances
-    is_hazard = (command, project.kind) == ("scale", "image")
-    assert ("warning" in plan) == ("warning" in output) == is_hazard
+    assert ("hazard:" in plan) == ("hazard:" in output) == is_hazard
+    assert "warning" not in plan + output
 
 
 def check_renamed_volume(project, command):
     project.build(volume="other")
     words = project.prepare(command)
     has_data = project.mount.has_data
-    output = project.manor(f"{words} --strict", int(has_data))
+    assert "shop: would" in project.manor(f"{words} --dry-run", int(has_data))
+    output = project.manor(words, int(has_data))
     assert bool(project.cluster.changes) != has_data
     if has_data:
         assert f"`{project.mount.volume}`" in output and "`other`" in output
-        assert "warning: shop: `app` would start on" in project.manor(words)
+        assert "hazard: shop: `app` would start on" in project.manor(f"{words} --yes")
         assert project.cluster.changes
 
 
@@ -203,10 +207,10 @@ def test_only_allow_empty_tells_the_leader_to_accept_an_empty_database(project, 
     project.build(volume="other")
     words = project.prepare(command)
     assert "there is no service `db`; known are app" in project.manor(f"{words} --allow-empty db", 1)
-    assert "warning" not in project.manor(f"{words} --strict --allow-empty app")
+    assert "hazard" not in project.manor(f"{words} --allow-empty app")
     assert permitted() == [["app"]]
     project.build(volume="third")
-    assert "warning" in project.manor("deploy --no-build --yes")
+    assert "hazard" in project.manor("deploy --no-build --yes")
     assert permitted() == [None]
 
 
@@ -230,8 +234,8 @@ def test_repeating_a_command_has_an_empty_plan(project, command):
 
 def test_a_removed_project_is_compared_with_the_release_that_ran_last(project):
     project.build(volume="other")
-    project.manor("deploy --no-build")
-    project.manor("rollback")
+    project.manor("deploy --no-build --yes")
+    project.manor("rollback --yes")
     project.cluster.send_action({"role": "shop", "action": "remove"})
     assert "instead of the volume `data`" in project.manor("deploy --no-build --strict", 1)
 
@@ -243,7 +247,7 @@ def test_a_hazard_of_the_source_counts_only_if_the_release_changes(project, monk
     monkeypatch.setattr(native_project, "release_of", release_with_findings)
     findings = {"hazards": ("DB is lost",)}
     assert "shop: DB is lost" in project.manor("deploy --no-build --strict", status=1)
-    assert "shop: DB is lost" in project.manor("deploy --no-build")
+    assert "shop: DB is lost" in project.manor("deploy --no-build --yes")
     assert "nothing has changed" in project.manor("deploy --no-build --strict")
     findings = {"has_new_needs": True}
     assert "would replace v" in project.manor("deploy --no-build --strict --dry-run")
@@ -276,7 +280,7 @@ def test_a_shipped_directory_is_handed_over_only_where_the_scheduler_binds_it(ho
 @pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("\n", 1), ("", 1)])
 def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch, reply, status):
     project.build(volume="other")
-    project.manor("deploy --no-build")
+    project.manor("deploy --no-build --yes")
     monkeypatch.delenv("CI")
     monkeypatch.setattr(os, "isatty", lambda _: True)
     monkeypatch.setattr(sys, "stdin", io.StringIO(reply))
@@ -294,23 +298,37 @@ def test_a_deployment_asks_once_about_all_hazards(project, monkeypatch, reply, s
     monkeypatch.delenv("CI")
     monkeypatch.setattr(os, "isatty", lambda _: True)
     monkeypatch.setattr(sys, "stdin", io.StringIO(reply))
+    monkeypatch.setattr(sys, "stderr", sys.stdout)
     shown, _ = project.manor("deploy --no-build", status).split("Deploy anyway?")
-    assert shown.count("warning: this checkout is older") == shown.count("warning: shop: `app` would start on") == 1
+    assert shown.count("hazard: this checkout is older") == shown.count("hazard: shop: `app` would start on") == 1
     assert bool(project.cluster.changes) == (status == 0)
     if status == 0:
         repeated = project.manor("deploy --no-build")
         assert "this checkout is older" in repeated and "anyway?" not in repeated
 
 
-@pytest.mark.parametrize(("option", "builds"), [("--strict", 0), ("--yes", 1)])
+@pytest.mark.parametrize(("option", "builds"), [("", 0), ("--strict", 0), ("--yes", 1)])
 def test_a_script_learns_of_a_hazard_of_the_source_before_the_build(project, monkeypatch, option, builds):
     monkeypatch.setattr(
         provenance, "_check_checkout", lambda *_, **__: [Finding(Severity.HAZARD, "this checkout is older")]
     )
     monkeypatch.setattr(native_project, "build_role_images", lambda *_: print("building"))
+    monkeypatch.setattr(sys, "stderr", sys.stdout)
     before, *after = project.manor(f"deploy {option}", 1 - builds).split("building")
-    assert "warning: this checkout is older" in before
+    assert "hazard: this checkout is older" in before
     assert len(after) == builds and "older" not in "".join(after)
+
+
+def test_a_hazard_goes_to_standard_error_or_is_an_event(project, capsys):
+    project.build(volume="other")
+    project.cluster.changes.clear()
+    assert cli.main(["deploy", "--no-build"]) == 1
+    output, errors = capsys.readouterr()
+    assert "hazard" not in output and errors.startswith("hazard: shop: `app` would start on")
+    assert cli.main(["deploy", "--no-build", "--json"]) == 1
+    events = map(json.loads, capsys.readouterr().out.splitlines())
+    assert [event["severity"] for event in events if "severity" in event] == ["hazard", "error"]
+    assert not project.cluster.changes
 
 
 def test_each_step_names_its_conditions_also_if_it_seems_done():

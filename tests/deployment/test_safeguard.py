@@ -21,6 +21,7 @@ from manor.deployment.assemble.compilation import (
 from manor.deployment.assemble.compose_project import ComposeProject
 from manor.deployment.assemble.preflight import check_known_options
 from manor.deployment.assemble.provenance import check_provenance, check_uncommitted, record_origin
+from manor.deployment.assemble.source_hazards import env_files_changed
 from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
@@ -79,8 +80,8 @@ class Cluster:
         options = DeployOptions(project_name=name if is_named else None, env_file=env_files)
         compiled = Compilation(options, project, Diagnostics(), directory, None, native)
         self.provenance = ComposeProject(compiled).provenance(self, compiled)
-        review = Review(self.say, **reaction)
-        review.report(check_provenance(self, self.provenance, strict=review.strict))
+        review = Review(self.say, DeployOptions(**reaction or {"yes": True}))
+        review.report(check_provenance(self, self.provenance))
         review.confirm()
         return "\n".join(self.said)
 
@@ -138,7 +139,7 @@ def test_uncommitted_changes_of_the_project_get_one_line_that_strict_accepts(acm
     def lines_after_editing(name):
         (acme / name).write_text("edited")
         cluster.check(acme / "shop")
-        Review(cluster.say, strict=True).report(check_uncommitted(cluster.provenance))
+        Review(cluster.say).report(check_uncommitted(cluster.provenance))
         return cluster.said
 
     line = "this release is built with uncommitted changes: shop/a b.py"
@@ -264,10 +265,12 @@ def test_a_renamed_project_whose_only_volume_is_a_written_directory(acme):
 def test_only_a_yes_continues(acme, monkeypatch):
     cluster = Cluster(acme)
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n\nno\n"))
-    assert cluster.check(acme, name="store", asks=True).endswith("Deploy anyway? [y/N]")
-    for reaction in ("asks", "asks", "asks", "strict"):  # the third meets the end of input
+    monkeypatch.setattr(os, "isatty", lambda _descriptor: True)
+    monkeypatch.setenv("CI", "")
+    assert cluster.check(acme, name="store", yes=False).endswith("Deploy anyway? [y/N]")
+    for strict in (False, False, False, True):  # the third meets the end of input
         with pytest.raises(DeployFailed, match="nothing was deployed"):
-            cluster.check(acme, name="store", **{reaction: True})
+            cluster.check(acme, name="store", strict=strict)
     assert cluster.check(acme, strict=True) == ""
 
 
@@ -279,7 +282,7 @@ def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, asks):
     monkeypatch.setattr(os, "isatty", lambda _descriptor: is_terminal)
     monkeypatch.setenv("CI", ci)
     assert Review.of(DeployOptions(), print).asks is asks
-    assert Review.of(DeployOptions(strict=True), print) == Review(print, strict=True, is_deployment=False)
+    assert not Review.of(DeployOptions(strict=True), print).asks
 
 
 @pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
@@ -298,14 +301,29 @@ def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
         check(option)
 
 
-def test_another_env_file_than_the_running_release_had_is_questioned(acme, monkeypatch):
+@pytest.mark.parametrize(
+    ("before", "now", "is_hazard"),
+    [
+        ("../../tmp/tmp.Xk3", "../../tmp/tmp.9Qa", False),
+        ("../../_temp/17.env", "../../_temp/18.env", False),
+        ("../../dev/fd/63", "../../dev/fd/62", False),
+        ("../../etc/shop/live.env", "../../etc/shop/staging.env", True),
+        ("template.env", "attempt.env", True),
+        ("live.env", "../../tmp/tmp.9Qa", True),
+    ],
+)
+def test_the_name_of_a_temporary_env_file_does_not_count(acme, before, now, is_hazard):
+    ours, theirs = (msgspec.structs.replace(read_checkout(acme).origin, env_files=[file]) for file in (now, before))
+    assert bool(env_files_changed("shop", ours, theirs)) == is_hazard
+
+
+def test_another_env_file_than_the_running_release_had_is_questioned(acme):
     cluster = Cluster(acme)
     cluster.check(acme, env_files=[acme / "staging.env"])
     assert not cluster.said  # the running release recorded none
     cluster.responses["/v1/releases/shop"]["v1"] = origin_of(cluster.check_built("data")[1])
     cluster.check(acme, env_files=[acme / "staging.env"])
     assert not cluster.said
-    assert "of staging.env, and would get those of .env" in cluster.check(acme, strict=True)
-    monkeypatch.setattr(sys, "stdin", io.StringIO("n"))
+    assert "of staging.env, and would get those of .env" in cluster.check(acme)
     with pytest.raises(DeployFailed, match="nothing was deployed"):
-        cluster.check(acme, asks=True)
+        cluster.check(acme, yes=False)

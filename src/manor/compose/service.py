@@ -93,6 +93,9 @@ class Service(msgspec.Struct, frozen=True, dict=True):
     def error(self, path: KeyPath, text: str) -> None:
         self.diagnostics.error(self.project.at("services", self.name, *path), text)
 
+    def hazard(self, path: KeyPath, cause: str, remedy: str) -> None:
+        self.diagnostics.hazard(self.project.at("services", self.name, *path), cause, remedy)
+
     def warn(self, path: KeyPath, text: str) -> None:
         self.diagnostics.warn(self.project.at("services", self.name, *path), text)
 

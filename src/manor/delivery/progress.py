@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from manor.config.prompt import BEFORE_QUESTION
-from manor.findings import FindingLine
+from manor.findings import FindingLine, is_warning, print_line
 
 PERCENT_STEP: Final = 25  # smaller changes are not printed to a pipe
 
@@ -49,7 +49,7 @@ class LinesDisplay:
         self._shown: dict[str, str] = {}
 
     def say(self, text: str) -> None:
-        print(f"{self._reword(text)}\n", end="", flush=True)  # in one write: several threads print
+        print_line(self._reword(text))
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         if percent is not None:
@@ -103,7 +103,9 @@ class TerminalDisplay:
 
         self._rows: dict[str, str] = {}
         # Whatever the command prints meanwhile passes through this console too.
-        self._live = Live(console=Console(markup=False, emoji=False, highlight=False), auto_refresh=False)
+        console = Console(markup=False, emoji=False, highlight=False)
+        self._shows_stderr = sys.stderr.isatty()
+        self._live = Live(console=console, auto_refresh=False, redirect_stderr=self._shows_stderr)
         self._live.start()
         self._is_interrupted = False
         BEFORE_QUESTION.append(self._make_way)
@@ -113,7 +115,10 @@ class TerminalDisplay:
         self._is_interrupted = True
 
     def say(self, text: str) -> None:
-        self._live.console.print(self._reword(text), soft_wrap=True)  # commands stay copyable
+        if is_warning(text) and not self._shows_stderr:
+            print_line(self._reword(text))
+        else:
+            self._live.console.print(self._reword(text), soft_wrap=True)  # commands stay copyable
 
     def node(self, name: str, state: str, percent: int | None = None, error: str = "") -> None:
         from rich.table import Table

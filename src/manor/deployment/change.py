@@ -33,7 +33,7 @@ def accept_changes(
 ) -> list[Plan]:
     """Plan and confirm changes that need no build. `findings` are those of the command's own checks."""
     review = Review.of(options, session.note)
-    review.collect(findings)
+    review.report(findings)
     plans = make_plans(session.connection, changes, options)
     confirm_plans(session, changes, plans, options, review)
     return plans

@@ -67,7 +67,8 @@ def _deploy(
             review.report(data.check_backups(project.names))
         review.report(project.check(connection, compiled))
         provenance = project.provenance(connection, compiled)
-        review.report(check_provenance(connection, provenance, strict=options.strict))
+        review.report(check_provenance(connection, provenance))
+        review.confirm_before_build()
 
         # Build, also in a dry run: only the images tell which services would change.
         built = project.build(session, compiled, review, workspace)
@@ -81,10 +82,10 @@ def _deploy(
 
         # Plan.
         changes = [_compare(connection, release, provenance, options) for release in releases]
-        review.collect(data.check_logins(changes))
+        review.report(data.check_logins(changes))
         plans = make_plans(connection, changes, options)
         if any(plan.release is not None for plan in plans):
-            review.collect(check_uncommitted(provenance))
+            review.report(check_uncommitted(provenance))
 
         # Confirm. Nothing has changed so far.
         confirm_plans(session, changes, plans, options, review)

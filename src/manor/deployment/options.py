@@ -28,7 +28,7 @@ class ChangeOptions(Struct, frozen=True, kw_only=True):
 
     @property
     def may_ask(self) -> bool:
-        return not (self.yes or self.json or self.dry_run)
+        return not (self.yes or self.strict or self.json or self.dry_run)
 
 
 class DeployOptions(ChangeOptions, frozen=True, kw_only=True):

@@ -100,7 +100,7 @@ def test_label_values_stay_text_and_errors_do_not_lose_the_alert():
 def test_history_warning_and_a_bad_edit_keeps_the_old_rules(tmp_path):
     put(file := tmp_path / "rules/a.yaml", group("alert: A, expr: 'max_over_time(rate(a[30m] offset 1m)[30m:])'"))
     before = read_directory(tmp_path)
-    assert before.warnings[0].startswith(f"{file}:4:22: warning: `A` needs 1h 1min of history, but 1h is kept")
+    assert before.warnings[0].startswith(f"warning: {file}:4:22: `A` needs 1h 1min of history, but 1h is kept")
     assert read_directory(tmp_path, keep_history_ms=7_200_000).warnings == ()
     put(file, "groups: 1")
     assert read_directory(tmp_path, before).rules == before.rules

@@ -165,7 +165,7 @@ def test_shipped_files_are_updated_and_what_the_service_wrote_is_kept(machine):
     (replaced,) = named.parent.glob(".shipped/site/replaced/*")
     assert sorted(os.listdir(replaced)) == ["drop", "old", "update", "used"]
     assert deployment_notices(machine, began) == [
-        "shop: warning: volume `site`: `both` is not updated, "
+        "warning: shop: volume `site`: `both` is not updated, "
         "because the service or a restore has changed it; `manor cp` replaces it",
         f"shop: volume `site`: replaced and deleted files are kept in {replaced} on alpha",
     ]

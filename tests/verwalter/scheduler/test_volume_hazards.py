@@ -160,7 +160,8 @@ def test_a_forced_version_is_compared_with_what_has_served_in_the_update(shop, v
 @pytest.mark.parametrize(
     ("words", "typed", "version"),
     [
-        ("rollback", None, "v1"),
+        ("rollback", None, "v2"),
+        ("rollback --yes", None, "v1"),
         ("rollback --strict", None, "v2"),
         ("rollback", "y", "v1"),
         ("rollback", "", "v2"),
@@ -169,7 +170,7 @@ def test_a_forced_version_is_compared_with_what_has_served_in_the_update(shop, v
         ("force v1", "n", "v2"),
     ],
 )
-def test_verwalter_ctl_asks_on_a_terminal_and_warns_a_script(shop, monkeypatch, capsys, words, typed, version):
+def test_verwalter_ctl_asks_on_a_terminal_and_refuses_a_script(shop, monkeypatch, capsys, words, typed, version):
     deploy(shop, {"db": mounting("new")})
     monkeypatch.setattr(Client, "send_action", lambda _, action: answer_to(shop.play, **action))
     monkeypatch.setenv("VERWALTER_TOKEN", "test.token")

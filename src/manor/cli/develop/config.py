@@ -14,6 +14,7 @@ from manor.cli.runner import Command, Context, Parser
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.loader import load_project
 from manor.compose.parser.model import Diagnostics, Project
+from manor.findings import print_line
 
 
 def _arguments(parser: Parser) -> None:
@@ -56,7 +57,7 @@ def _check(project: Project, diagnostics: Diagnostics) -> None:
     from manor.deployment.findings import Review
     from manor.deployment.options import DeployOptions
 
-    check_offline(ComposeSource(DeployOptions(), project, diagnostics, project_root(project)), Review(print))
+    check_offline(ComposeSource(DeployOptions(), project, diagnostics, project_root(project)), Review(print_line))
 
 
 def _run(context: Context) -> None:
@@ -75,8 +76,8 @@ def _run(context: Context) -> None:
         _check(project, diagnostics)
         return
     routes = _list_routes(project, diagnostics) if options.routes and not diagnostics.errors else []
-    for warning in sorted(diagnostics.warnings, key=lambda problem: problem.at):
-        print(warning, file=sys.stderr)
+    for finding in diagnostics.findings:
+        print_line(str(finding))
     diagnostics.raise_errors()
     text = format_config(project)
     document = json.loads(text)

@@ -20,8 +20,8 @@ def add_dry_run(parser: Parser) -> None:
 
 def add_hazard_options(parser: Parser, hazards: str) -> None:
     add = parser.add_mutually_exclusive_group().add_argument
-    add("--strict", action="store_true", help=f"fail {hazards}")
-    add("-y", "--yes", action="store_true", help="only warn about that, also on a terminal")
+    add("--strict", action="store_true", help="refuse a hazard without asking, also on a terminal")
+    add("-y", "--yes", action="store_true", help=f"accept the hazards of this run, such as {hazards}")
 
 
 def add_allow_empty(parser: Parser) -> None:

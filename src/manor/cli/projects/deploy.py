@@ -48,7 +48,7 @@ def _arguments(parser: Parser) -> None:
     add("--backup", action="store_true", help="back up the volumes first, and stop if that fails; needs root on nodes")
     add("--dry-run", action="store_true", help="build, print the plan and the guarantees, and change nothing")
     add("-v", "--verbose", action="store_true", help="show the build's output, the uploads and the scheduler's steps")
-    add_hazard_options(parser, "on another repository, an older commit, or data that a service would no longer find")
+    add_hazard_options(parser, "an older commit, or data that a service would not find")
     add_allow_empty(parser)
     add = parser.add_argument_group("Compose projects").add_argument
     add("--remove-orphans", action="store_true", help="stop services that are no longer in the file")

@@ -21,7 +21,7 @@ def _arguments(parser: Parser) -> None:
     add("version", metavar="VERSION", nargs="?", help="one of `manor releases` (default: the one that served before)")
     add("--no-follow", action="store_true", help="exit once the rollback has started")
     add_dry_run(parser)
-    add_hazard_options(parser, "if a service would no longer find its data")
+    add_hazard_options(parser, "data that a service would not find")
     add_allow_empty(parser)
     add("-v", "--verbose", action="store_true", help="show the scheduler's steps")
 

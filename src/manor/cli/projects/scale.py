@@ -36,7 +36,7 @@ def _scale_arguments(parser: Parser) -> None:
     text = "such as web=3; `web=auto` returns to the file's count"
     parser.add_argument("counts", metavar="SERVICE=COUNT", nargs="+", type=_count, help=text)
     add_dry_run(parser)
-    add_hazard_options(parser, "if instances would share their image's VOLUME")
+    add_hazard_options(parser, "instances that would share their image's VOLUME")
 
 
 def _service_arguments(parser: Parser) -> None:

@@ -59,6 +59,7 @@ from manor.config.dialect import VAGGA
 from manor.config.errors import ManorError
 from manor.config.loader import load
 from manor.container.plan import USUAL_CAPABILITIES, capability_mask
+from manor.findings import print_line, warning_line
 from manor.kernel.files import remove_tree
 from manor.kernel.sysctls import sysctl_path
 from manor.vagga.build.build_order import BuildOptions, build
@@ -258,9 +259,11 @@ def _supervise(inventory: Inventory, images: Images, scratch: Path, background: 
 
 
 def _flush_warnings(diagnostics: Diagnostics) -> None:
-    for warning in diagnostics.warnings:
-        print(warning, file=sys.stderr)
+    """Print the findings as warnings. A hazard is one only on a cluster."""
+    for finding in diagnostics.findings:
+        print_line(warning_line(finding.message, finding.remedy, at=finding.at))
     diagnostics.warnings.clear()
+    diagnostics.hazards.clear()
 
 
 def _fingerprint(service: Service, image: Image, mounts: LocalMounts) -> str:

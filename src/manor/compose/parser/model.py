@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
@@ -13,7 +14,8 @@ import msgspec
 
 from manor.compose.parser.variable_usage import VariableUsage
 from manor.compose.spec import ProjectSpec, project_spec
-from manor.config.errors import ConfigError, Position, Problem
+from manor.config.errors import LINE_MAX, ConfigError, Position, Problem, shortened
+from manor.findings import Finding, Severity
 
 PROBLEMS_MAX: Final = 200
 
@@ -54,9 +56,10 @@ class FileMode(int):
 
 @dataclass
 class Diagnostics:
-    """Errors and warnings, collected so that one run reports all of them."""
+    """Errors, hazards and warnings, collected so that one run reports all of them."""
 
     errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
+    hazards: dict[Finding, None] = field(default_factory=dict)
     warnings: dict[Problem, None] = field(default_factory=dict)
 
     def error(self, at: Position, text: str) -> None:
@@ -64,9 +67,21 @@ class Diagnostics:
         if len(self.errors) >= PROBLEMS_MAX:
             self.raise_errors()
 
+    def hazard(self, at: Position, cause: str, remedy: str) -> None:
+        """Stop a deployment unless the user accepts this. The remedy names the line that settles it for good."""
+        if len(self.hazards) < PROBLEMS_MAX:
+            self.hazards[Finding(Severity.HAZARD, shortened(cause, LINE_MAX), at, shortened(remedy, LINE_MAX))] = None
+
     def warn(self, at: Position, text: str) -> None:
+        """Report something that cannot hurt."""
         if len(self.warnings) < PROBLEMS_MAX:
             self.warnings[Problem(at, text, "warning")] = None
+
+    @property
+    def findings(self) -> list[Finding]:
+        """The warnings and then the hazards, each in the order of the files."""
+        warnings = [Finding(Severity.WARNING, shortened(one.text, LINE_MAX), one.at) for one in self.warnings]
+        return [*sorted(warnings, key=attrgetter("at")), *sorted(self.hazards, key=attrgetter("at"))]
 
     def raise_errors(self) -> None:
         if self.errors:

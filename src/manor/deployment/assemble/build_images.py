@@ -20,6 +20,7 @@ from manor.deployment.assemble.build_progress import BuildProgress
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
+from manor.findings import warning_line
 from manor.kernel.startup import importing
 from manor.vagga.activity import Activity
 from manor.vagga.build_stamp import describe_request, use_stamp
@@ -76,8 +77,8 @@ class BuildOutput:
             return
         self.last_lines.append(line)
         # A warning may be why the release will not start.
-        if _WARNING.search(line):
-            self._display.say(line)
+        if warning := _WARNING.search(line):
+            self._display.say(warning_line(line[warning.end() :]))
         elif not self.is_built:
             self.progress.show(line, Activity.parse(line, self._labels))
 

@@ -35,7 +35,7 @@ from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_base, fetch_default_sandbox, fetch_release
-from manor.findings import Finding, Severity
+from manor.findings import Finding
 from manor.model.allowances import Allowances
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
@@ -197,7 +197,7 @@ def compile_source(
     tags: CurrentTags | None = None,
     check_routes: RouteCheck | None = None,
 ) -> Compilation:
-    """Compile a project, and report its warnings even if it has errors. Without `tags`, no registry is queried."""
+    """Compile a project, and report its findings even if it has errors. Without `tags`, no registry is queried."""
     stored = facts.stored
     running = facts.running
     encryptor = stored.encryptor
@@ -230,7 +230,9 @@ def compile_source(
         project = choose_images(source.project, known, source.diagnostics)
         native = compile_release(project, target, source.diagnostics)
     finally:
-        review.report(_file_warnings(source))
+        review.report(source.diagnostics.findings)
+        if source.diagnostics.errors:
+            review.show_hazards()
     return Compilation(source.options, project, source.diagnostics, source.root, facts, native)
 
 
@@ -239,10 +241,12 @@ def show_source(source: ComposeSource, what: str, cluster: str, review: Review) 
     if what == "compose":
         from manor.compose.parser.config_json import format_config
 
-        review.report(_file_warnings(source))
+        review.report(source.diagnostics.findings)
+        review.show_hazards()
         source.diagnostics.raise_errors()
         return format_config(source.project)
     files = compile_source(source, recall_facts(source), review).native.files(cluster)
+    review.show_hazards()
     return "\n".join(f"--- # {name}\n{text}" for name, text in files.items())
 
 
@@ -251,8 +255,4 @@ def check_offline(source: ComposeSource, review: Review) -> None:
     facts = recall_facts(source)
     unknown_sandbox = replace(facts.stored, own_sandbox=True, allowances=None)
     compile_source(source, replace(facts, stored=unknown_sandbox), review)
-
-
-def _file_warnings(source: ComposeSource) -> list[Finding]:
-    warnings = sorted(source.diagnostics.warnings, key=lambda problem: problem.at)
-    return [Finding(Severity.DIAGNOSTIC, str(warning)) for warning in warnings]
+    review.confirm()

@@ -200,8 +200,8 @@ def _choose_pins(compiled: Compilation, tags: CurrentTags, review: Review) -> Im
     diagnostics = Diagnostics()
     services = [Service(name, compiled.project, diagnostics) for name in compiled.project.spec.services]
     moved = pins.follow_tags(services, tags)
-    warnings = [warning for warning in diagnostics.warnings if warning not in compiled.diagnostics.warnings]
-    review.report(Finding(Severity.DIAGNOSTIC, str(warning)) for warning in warnings)
+    reported = compiled.diagnostics.findings
+    review.report(finding for finding in diagnostics.findings if finding not in reported)
     diagnostics.raise_errors()
     if moved:
         notice = f"pulling a newer {', '.join(moved)}, as the file asks"

@@ -134,7 +134,7 @@ def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
     else:
         words = f"push {shlex.quote(file)}" if file else f"set {min(names)}"
         command = f"manor env {words} -p {project.name}"
-        remedy = f"if that is intended, deploy once without --strict; otherwise see `{command}`"
+        remedy = f"if that is intended, deploy once with --yes; otherwise see `{command}`"
     return (
         f"the last deployment took {_listed(names)} from {visible(file) or 'the shell'}, and this one would fall back"
         f" to a default or to nothing; {remedy}"

@@ -65,10 +65,10 @@ def record_origin(release: BuiltRelease, provenance: Provenance) -> BuiltRelease
     return release.with_spec(replace(release.spec, origin=provenance.origin))
 
 
-def check_provenance(connection: Connection, provenance: Provenance, *, strict: bool) -> Iterator[Finding]:
+def check_provenance(connection: Connection, provenance: Provenance) -> Iterator[Finding]:
     """Find another project of the same name, a stale checkout, other env files, and a renamed project."""
     for name in provenance.deployed:
-        yield from _check_checkout(connection, provenance, name, strict=strict)
+        yield from _check_checkout(connection, provenance, name)
         if not provenance.is_named and (renamed := _describe_rename(connection, provenance, name)):
             yield Finding(Severity.HAZARD, renamed)
 
@@ -104,7 +104,7 @@ def _unchanged_since_release(role: RoleInfo) -> UnchangedDeployment | None:
     return last if last and last.version == role.destination else None
 
 
-def _check_checkout(connection: Connection, provenance: Provenance, name: str, *, strict: bool) -> Iterator[Finding]:
+def _check_checkout(connection: Connection, provenance: Provenance, name: str) -> Iterator[Finding]:
     role = fetch_role(connection, name)
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
@@ -126,8 +126,7 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str, *
             Severity.HAZARD, f"{problem}; to keep them, add `x-manor: {{ env: cluster }}` to the Compose file"
         )
     elif running and not ours.has_stored_env and (changed := source_hazards.env_files_changed(name, ours, theirs)):
-        # `--strict` lets this pass, because a pipeline may use a new temporary file each time.
-        yield Finding(Severity.WARNING if strict else Severity.HAZARD, changed)
+        yield Finding(Severity.HAZARD, changed)
 
 
 def _describe_rename(connection: Connection, provenance: Provenance, name: str) -> str | None:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from datetime import UTC, datetime
+from typing import Final
 
 from manor.delivery.origin import Origin
 from manor.volumes.mounts import name_volumes
 
 Distance = tuple[int, int] | None  # commits that only we have, and that only they have; None if we lack their commit
+_TEMPORARY: Final = re.compile(r"(?<![a-z])te?mp(?![a-z])|(^|/)(dev/fd|proc|var/folders)/", re.IGNORECASE)
 
 
 def is_same_project(ours: Origin, theirs: Origin, distance: Distance) -> bool:
@@ -59,13 +61,20 @@ def stale_checkout(
 
 
 def env_files_changed(name: str, ours: Origin, theirs: Origin) -> str | None:
-    if ours.env_files is None or theirs.env_files is None or ours.env_files == theirs.env_files:
+    if ours.env_files is None or theirs.env_files is None:
+        return None
+    if _lasting_names(ours.env_files) == _lasting_names(theirs.env_files):
         return None
     before, now = (", ".join(origin.env_files or [".env"]) for origin in (theirs, ours))
     return (
         f"`{name}` was deployed with the variables of {before}, and would get those of {now}. "
         "If these belong to another environment, check -p and --env-file"
     )
+
+
+def _lasting_names(files: Iterable[str]) -> list[str | None]:
+    """Return the names, with None for a temporary file, which a pipeline names differently in each run."""
+    return [None if _TEMPORARY.search(file) else file for file in files]
 
 
 def project_renamed(name: str, other: str, shared: Collection[str]) -> str:

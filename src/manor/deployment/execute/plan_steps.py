@@ -49,6 +49,6 @@ def _roll_back(session: Session, plan: Plan, step: ReleaseStep, options: ChangeO
     review = Review.of(options, session.note)
     accepted = [hazard.message for hazard in plan.hazards]
     while unseen := request_rollback(session, plan.project, step.role, step.rollback_to, options, accepted):
-        review.collect(hazards_of(plan.project, unseen))
+        review.report(hazards_of(plan.project, unseen))
         review.confirm()
         accepted += unseen

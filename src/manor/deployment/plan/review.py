@@ -28,7 +28,7 @@ def present_plans(
     """Print the hazards, and the steps in a dry run or before a question. Raises DeployFailed unless they may run."""
     changes_something = not all(plan.is_empty for plan in plans)
     for plan in plans:
-        review.collect(hazards_of(plan.project, [hazard.message for hazard in plan.hazards]))
+        review.report(hazards_of(plan.project, [hazard.message for hazard in plan.hazards]))
     for change, plan in zip(changes, plans, strict=True):
         if plan.is_empty and change.wanted.rollback_to is not None:
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
@@ -46,7 +46,7 @@ def present_plans(
 
 
 def hazards_of(project: str, messages: Sequence[str]) -> list[Finding]:
-    return [Finding(Severity.HAZARD, visible(f"{project}: {message}")) for message in messages]
+    return [Finding(Severity.HAZARD, visible(message), project) for message in messages]
 
 
 def _show_schema_change(session: Session, project: str, target: str) -> None:

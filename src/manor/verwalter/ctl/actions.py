@@ -15,7 +15,7 @@ from manor.client.options import BadUsage
 from manor.client.tables import print_json
 from manor.config.errors import ManorError, visible
 from manor.config.prompt import is_attended, is_confirmed
-from manor.findings import warn
+from manor.findings import Finding, Severity
 from manor.model import actions
 from manor.model.cluster_actions import MODE_ACTIONS, ForgetNode
 from manor.model.responses import NodeInfo, RoleInfo
@@ -70,7 +70,7 @@ def update(session: Session, options: Options) -> None:
 
 
 def _change_version(session: Session, options: Options, action: actions.VersionChange) -> None:
-    """Send the action. Its hazards are treated as in `manor rollback`: a terminal asks, and a script is warned."""
+    """Send the action. Its hazards are treated as in `manor rollback`: a terminal asks, and a script is refused."""
     accepted: list[str] = []
     while True:
         response = session.client.send_action(replace(action, accepted_hazards=accepted).to_document())
@@ -81,7 +81,7 @@ def _change_version(session: Session, options: Options, action: actions.VersionC
             _show_response(session, response)
             return
         for hazard in unseen:
-            warn(visible(f"{options.role}: {hazard}"), say=_say)
+            _say(str(Finding(Severity.HAZARD, visible(hazard), options.role)))
         if refusal := _refuse_hazards(session, options):
             _show_response(session, response | {"error": refusal})
         accepted = [*accepted, *unseen]
@@ -89,10 +89,10 @@ def _change_version(session: Session, options: Options, action: actions.VersionC
 
 def _refuse_hazards(session: Session, options: Options) -> str | None:
     """Return why the change does not go on, or None if it does."""
-    if options.strict:
-        return "nothing was changed, because of --strict; leave it out to continue anyway"
-    if options.yes or session.json or not is_attended():
+    if options.yes:
         return None
+    if options.strict or session.json or not is_attended():
+        return "nothing was changed; to accept the hazards this once, pass --yes"
     with contextlib.suppress(EOFError):
         if is_confirmed(_say, question="Continue anyway?"):
             return None

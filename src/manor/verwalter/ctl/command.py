@@ -168,8 +168,8 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
     sub("update", "actions",
         "control a rollout: `start VERSION`, `pause`, `resume`, `proceed`, `revert`, `rollback`, `force VERSION`",
         "ROLE", "WHAT", "[VERSION]",
-        strict={"action": "store_true", "help": "fail if a service would no longer find its data"},
-        yes={"action": "store_true", "help": "only warn about that, also on a terminal"})
+        strict={"action": "store_true", "help": "refuse a hazard without asking, also on a terminal"},
+        yes={"action": "store_true", "help": "accept that a service would not find its data"})
     sub("scale", "actions", "set the number of instances", "ROLE", "DAEMON", "COUNT")
     sub("restart", "actions", "do a rolling restart of a role", "ROLE")
     sub("auto-update", "actions", "set whether a role follows its newest version", "ROLE", "ON")
