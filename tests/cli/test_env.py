@@ -1,5 +1,6 @@
 """Which values `manor env` stores, writes and restores."""
 
+import subprocess
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -86,6 +87,60 @@ def test_a_forgotten_project_is_not_advised_to_replace_its_values(shop):
 def test_pull_creates_the_env_file(shop, option):
     assert shop.manor(f"env pull {option} --env-file new.env .env") == 0, shop.output
     assert Path("new.env").read_text() == "FROM=.env\n"
+
+
+@pytest.mark.parametrize(
+    ("change", "arguments", "file", "problem"),
+    [
+        ("echo mine > .env && git add -f .env", "", ".env", "git tracks .env"),
+        ("git add -f key.txt && rm key.txt", "", "key.txt", "git tracks key.txt"),
+        ("rm .gitignore .env", ".env", ".env", "git does not ignore .env"),
+        ("true", "--env-file new/[a].txt .env", "new/[a].txt", "git does not ignore new/[a].txt"),
+        ("mkdir real && ln -s real to.env", "--env-file to.env/a .env", "real/a", "git does not ignore to.env/a"),
+        ("git init -q inner", "--env-file inner/a.env .env", "inner/a.env", "git does not ignore inner/a.env"),
+    ],
+)
+def test_pull_writes_nothing_that_git_would_commit(shop, change, arguments, file, problem):
+    subprocess.run(f"rm web.env && {change}", shell=True, check=True)
+    assert shop.manor(f"env pull --yes {arguments}") == 1 and problem in shop.output
+    assert not Path("web.env").exists()
+    assert not Path(file).exists() or Path(file).read_text() == "mine\n"
+
+    if "tracks" in problem:
+        subprocess.run(shop.printed("run `(.*?)`"), shell=True, check=True)
+    with open(shop.printed("` to (.*)"), "a") as ignored:
+        print(shop.printed("add `(.*?)`"), file=ignored)
+    assert shop.manor(f"env pull --yes {arguments}") == 0, shop.output
+    assert Path(file).read_text().startswith("FROM=")
+
+
+def test_pull_writes_nothing_if_git_fails(shop):
+    Path(".env").unlink()
+    Path(".git/index").write_text("damaged")
+    assert shop.manor("env pull --yes .env") == 1 and "cannot tell which files git tracks" in shop.output
+    assert not Path(".env").exists()
+
+
+@pytest.mark.parametrize(
+    "lines", ["URL=a:${PASSWORD}", "PASSWORD=old\nURL=a:$PASSWORD", "ON=1\nURL=a:${ON:+${OFF:-$PASSWORD}}"]
+)
+@pytest.mark.parametrize("unsets", [False, True])
+def test_a_reference_gets_the_value_that_is_set_afterwards(shop, lines, unsets):
+    Path(".env").write_text(lines)
+    assert shop.manor("env push --yes") == 0
+    if unsets:
+        assert shop.manor("env set PASSWORD") == shop.manor("env unset PASSWORD") == 0
+    assert shop.manor("env set PASSWORD") == 0
+    assert (shop.manor("env get URL"), shop.output) == (0, "a:typed")
+    assert shop.manor("env pull --yes") == shop.manor("env push --yes") == 0
+    assert (shop.manor("env get URL"), shop.output) == (0, "a:typed")
+
+
+def test_push_refuses_a_reference_to_a_later_line(shop):
+    Path(".env").write_text("TAG=${TAG:-latest}\nLITERAL='$LAST'\nURL=a:${PASSWORD}\nPASSWORD=new\nLAST=1\n")
+    assert shop.manor("env push --yes") == 1
+    assert shop.output.endswith(".env: URL refers to PASSWORD, which is set only further down; move PASSWORD above it")
+    assert stored(shop, "shop")[".env"] == "FROM=.env"
 
 
 @pytest.mark.parametrize("reference", ["${NEW}", "${NEW:?}"])

@@ -56,6 +56,7 @@ class Shop(TroubledCluster):
             self.posts[f"/v1/projects/{name}/env/edit"] = lambda edit, name=name: self._edit(name, edit)
         Path("compose.yaml").write_text(COMPOSE)
         Path("Dockerfile").write_text("FROM scratch\n")
+        Path(".gitignore").write_text("*.env\nkey.txt\n")
         subprocess.run("git init -q && git add compose.yaml Dockerfile", shell=True, check=True)
         for name in (".env", "web.env", "key.txt", "other.env"):
             Path(name).write_text(f"FROM={name}\n")

@@ -70,6 +70,7 @@ def test_the_cluster_keeps_a_projects_variables(tmp_path):
         write_layout(ann.directory / "busybox", [busybox_layer(), layer("bin/httpd -> busybox")], Cmd=["sh"])
         (ann.directory / "app").mkdir()
         (ann.directory / "app/.dockerignore").touch()
+        (ann.directory / ".gitignore").write_text("*.env\napi.key\n")
         ann.run("git init -q && git add . && git -c user.name=Ann -c user.email=ann@example.com commit -qm Start")
         (ann.directory / ".env").write_text(f"# production\nPASSWORD={PASSWORD}\nOLD=1\n")
         (ann.directory / "web.env").write_text("URL=db://${PASSWORD}@db\n")

@@ -54,10 +54,39 @@ def format_assignment(name: str, value: str, kind: FileKind) -> str:
 
 def refers_to_itself(entry: EnvEntry) -> bool:
     """Return whether an assignment uses the shell's value of its own variable, as `TAG=${TAG:-latest}` does."""
-    used: list[str] = []
+    return entry.name in _references(entry)
+
+
+def _references(entry: EnvEntry) -> set[str]:
+    """Return the variables that an assignment may read, in whichever branch of `${A:-$B}`."""
+    if entry.kind != "env":
+        return set()
     line = join_file([entry]).decode(errors="replace")
-    parse_env(line, entry.file, {}, Diagnostics(), on_use=used.append)
-    return entry.name in used
+    used: set[str] = set()
+    # Which operands are read depends on which variables are set, so each one that is found is also tried as set.
+    while True:
+        known = len(used)
+        parse_env(line, entry.file, dict.fromkeys(used, "set"), Diagnostics(), on_use=used.add)
+        if len(used) == known:
+            return used
+
+
+def position_for(name: str, entries: Sequence[EnvEntry]) -> int:
+    """Return the position in its file for a variable's literal value: before every line that refers to it."""
+    positions = {entry.name: entry.position for entry in entries}
+    position = positions.get(name, max(positions.values(), default=-1) + 1)
+    others = (entry for entry in entries if entry.name != name and entry.position <= position)
+    return min(positions.values()) - 1 if any(name in _references(entry) for entry in others) else position
+
+
+def check_order(entries: Sequence[EnvEntry]) -> None:
+    """Raise ManorError if a line refers to a later one. It would not get that value, as it does after `set`."""
+    later = {entry.name for entry in entries}
+    for entry in entries:
+        later.discard(entry.name)
+        if names := sorted(_references(entry) & later):
+            problem = f"{entry.name} refers to {names[0]}, which is set only further down"
+            raise ManorError(f"{entry.file}: {problem}; move {names[0]} above it")
 
 
 def read_values(entries: Sequence[EnvEntry], outer: dict[str, str]) -> dict[str, str]:

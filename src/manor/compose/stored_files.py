@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import glob
 import os
 import shlex
 import stat
@@ -32,7 +33,7 @@ class Checkout:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self._top = next((top for top in (directory, *directory.parents) if (top / ".git").exists()), directory)
+        self._top = _find_work_tree(directory) or directory
 
     def name_of(self, path: Path) -> str:
         return os.path.relpath(path, self.directory)
@@ -42,16 +43,52 @@ class Checkout:
         return normal.is_relative_to(self._top) and ".git" not in normal.relative_to(self._top).parts
 
     def is_private(self, path: Path) -> bool:
-        return self.contains(path) and os.path.relpath(path, self._top) not in self._tracked
+        """Raises ManorError if the file exists, and git cannot tell whether it is committed."""
+        if not self.contains(path):
+            return False
+        return not os.path.lexists(path) or os.path.relpath(path, self._top) not in self._tracked
 
     @cached_property
     def _tracked(self) -> set[str]:
-        command = ["git", "-C", str(self._top), "ls-files", "-z"]
-        try:
-            listed = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_WITHIN_S)
-        except (OSError, subprocess.TimeoutExpired):
+        if not (self._top / ".git").exists():
             return set()
-        return set(os.fsdecode(listed.stdout).split("\0"))
+        return set(_query_git(self._top, "ls-files", "-z").split("\0"))
+
+
+def require_ignored(path: Path) -> None:
+    """Raise ManorError if git tracks a file that is to get secrets, or if `git add` would pick it up."""
+    real = path.parent.resolve() / path.name
+    top = _find_work_tree(real.parent)
+    if top is None:
+        return
+    relative = os.path.relpath(real, top)
+    # git calls no tracked file ignored, whatever the patterns are.
+    if _query_git(top, "check-ignore", "--", f"./{relative}"):
+        return
+    remedy = f"add `/{glob.escape(relative)}` to {shown_path(top / '.gitignore')}"
+    problem = f"git does not ignore {shown_path(path)}"
+    if _query_git(top, "--literal-pathspecs", "ls-files", "--", relative):
+        problem = f"git tracks {shown_path(path)}"
+        remedy = f"run `git rm --cached {shlex.quote(shown_path(path))}` and {remedy}"
+    raise ManorError(f"nothing was written: {problem}, so its secrets could be committed; {remedy}")
+
+
+def _find_work_tree(directory: Path) -> Path | None:
+    return next((top for top in (directory, *directory.parents) if (top / ".git").exists()), None)
+
+
+def _query_git(top: Path, *arguments: str) -> str:
+    """Return the output of a git command, for which status 1 means no match. Raises ManorError."""
+    command = ["git", "-C", str(top), *arguments]
+    problem = f"cannot tell which files git tracks in {top}"
+    try:
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=_GIT_WITHIN_S)
+    except (OSError, subprocess.TimeoutExpired) as error:
+        raise ManorError(f"{problem}: {error}; install git, or check that it works there") from None
+    if done.returncode not in (0, 1):
+        cause = os.fsdecode(done.stderr).partition("\n")[0].removeprefix("fatal: ")
+        raise ManorError(f"{problem}: {cause}; see `git status`")
+    return os.fsdecode(done.stdout)
 
 
 class StoredFiles:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from manor.backup.history import format_time
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Command, Context, Parser
-from manor.compose.env_entries import ENV_KINDS, format_assignment, join_file, read_values
+from manor.compose.env_entries import ENV_KINDS, check_order, format_assignment, join_file, position_for, read_values
 from manor.compose.parser.model import Diagnostics
 from manor.compose.parser.resolve import shown_path
 from manor.compose.stored_files import (
@@ -28,6 +28,7 @@ from manor.compose.stored_files import (
     describe_difference,
     find_local_files,
     read_entries,
+    require_ignored,
 )
 from manor.config.errors import ManorError, NotFound, visible
 from manor.deployment.assemble.shared_secrets import find_shared_secrets
@@ -127,10 +128,9 @@ def _set(context: Context) -> None:
     if kind not in ENV_KINDS:
         raise ManorError(f"{file} is a file of `secrets`, and has no variables; replace it with {push}")
     line = format_assignment(name, _read_value(name), kind)
-    positions = {entry.name: entry.position for entry in entries}
-    position = positions.get(name, max(positions.values(), default=-1) + 1)
-    entry = EnvEntry(file=file, name=name, secret=line.encode(), kind=kind, position=position)
-    _store(context, env, [entry] if WHOLE_FILE in positions else [EnvEntry(file=file, secret=b"", kind=kind), entry])
+    entry = EnvEntry(file=file, name=name, secret=line.encode(), kind=kind, position=position_for(name, entries))
+    has_file = any(other.name == WHOLE_FILE for other in entries)
+    _store(context, env, [entry] if has_file else [EnvEntry(file=file, secret=b"", kind=kind), entry])
 
 
 def _read_value(name: str) -> str:
@@ -141,7 +141,7 @@ def _read_value(name: str) -> str:
         raise ManorError("standard input is empty; pipe the value, or a line break for an empty one")
     if b"\0" in content or content.decode(errors="ignore").encode() != content:
         raise ManorError("the value is not text; use a file of `secrets`")
-    return content.decode().removesuffix("\n")
+    return re.sub(r"\r?\n\Z", "", content.decode())
 
 
 def _unset(context: Context) -> None:
@@ -184,6 +184,8 @@ def _push(context: Context) -> None:
         raise ManorError(f"{problem}; store a variable with `manor env set NAME -p {context.project.name}`")
     names = _chosen(context, sorted(sources), "this checkout's private files are")
     files = {name: read_entries(sources[name][0], name, sources[name][1]) for name in names}
+    for entries in files.values():
+        check_order(entries)
     if not given:
         _check_shared_secrets(context, {sources[name][0]: name for name in names})
     _store(context, env, edit_towards(env, files), asks=True)
@@ -215,17 +217,20 @@ def _pull(context: Context) -> None:
         raise NotFound(f"the cluster has none of the files of {project}; see `manor env list -p {project}`")
     paths = {name: _local_path(context, checkout, name) for name in names}
     differences = {name: describe_difference(paths[name], env.files[name]) for name in names}
-    edited = [name for name in names if differences[name] is not None and os.path.lexists(paths[name])]
+    written = [name for name in names if differences[name] is not None]
+    for name in written:
+        require_ignored(paths[name])
+    edited = [name for name in written if os.path.lexists(paths[name])]
     replaced = [f"{shown_path(paths[name])}{differences[name]}" for name in edited]
     if replaced and not context.options.yes:
         effect = f"this replaces your {'; '.join(replaced)}"
         confirm(effect, refusal=f"{effect}; add --yes to do that")
     for name, path in paths.items():
-        if differences[name] is not None:
+        if name in written:
             entries = env.files[name]
             path.parent.mkdir(parents=True, exist_ok=True)
             write_whole(path, join_file(entries), mode=0o700 if entries[0].kind == "executable" else 0o600)
-        print(f"{shown_path(path)}: {'unchanged' if differences[name] is None else 'written'}")
+        print(f"{shown_path(path)}: {'written' if name in written else 'unchanged'}")
 
 
 def _backups(context: Context) -> None:
