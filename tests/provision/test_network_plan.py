@@ -111,8 +111,8 @@ def test_a_private_network_is_preferred_unless_the_cluster_has_chosen(servers):
     servers.connect("eth1", PRIVATE, "10.0.0.0/24")
     assert servers.plan() == servers.plan(survey=members({"a": PUBLIC["a"]})) == NetworkPlan(addresses=PRIVATE)
     assert servers.plan(interface="eth0", no_encrypt=True) == NetworkPlan(addresses=PUBLIC)
-    assert servers.plan(survey=members(PUBLIC)) == NetworkPlan()
-    assert servers.plan(survey=members(PUBLIC, have_met=False)) == NetworkPlan(addresses=PUBLIC)
+    assert servers.plan(survey=members(PUBLIC), no_encrypt=True) == NetworkPlan()
+    assert servers.plan(survey=members(PUBLIC, have_met=False), no_encrypt=True) == NetworkPlan(addresses=PUBLIC)
 
 
 @pytest.mark.slow
@@ -131,6 +131,9 @@ def test_the_public_link_carries_no_clear_text_unasked(servers):
     servers.connect("eth0", PUBLIC)
     with pytest.raises(SetupFailed, match=r"a: would move from 10\.0\.0\.1 to the public address 203\.0\.113\.1"):
         servers.plan(survey=members(PRIVATE, available=False))
+    with pytest.raises(SetupFailed, match=r"b: .* public address 203\.0\.113\.2 unencrypted; add --encrypt"):
+        servers.plan(survey=members(PUBLIC))
+    assert servers.plan(survey=members(PUBLIC), no_encrypt=True) == NetworkPlan()
     for name, address in PRIVATE.items():
         servers.run(name, f"ip address add {address}/32 dev eth0")
         servers.run(name, f"ip route add 10.0.0.0/24 via 192.0.2.254 dev eth0 onlink src {address}")
@@ -164,7 +167,7 @@ def test_a_changed_address_is_reported_and_replaced(servers):
     cluster.file.hosts = tuple(Host(login=name, name=name, address=address) for name, address in before.items())
     (lost,) = lost_addresses(cluster, servers.facts()).values()
     assert str(lost) == "b: address: has 203.0.113.2, but no longer its cluster address 203.0.113.9; run `manor setup`"
-    assert servers.plan(survey=members(before, available=False)) == NetworkPlan(addresses=PUBLIC)
+    assert servers.plan(survey=members(before, available=False), no_encrypt=True) == NetworkPlan(addresses=PUBLIC)
     assert "manor setup --encrypt" in next(check_encryption(cluster, ())).message
 
     peers = {

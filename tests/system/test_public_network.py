@@ -24,7 +24,7 @@ def test_a_single_node_gets_a_peer_over_the_internet(tmp_path, monkeypatch):
         netlink.set_up("lo")
         with machines(2, base=base) as cluster:
             user = User(cluster, tmp_path, package)
-            for step in (start_alone, fall_back, forget_and_rotate, encrypt_unasked, forget_in_the_mesh):
+            for step in (start_alone, fail_without_wireguard, forget_and_rotate, encrypt, forget_in_the_mesh):
                 step(user)
 
     network = namespaces.new_network_namespace()
@@ -45,12 +45,14 @@ def start_alone(user):
     assert "WireGuard" not in user.setup("node1", "--etc", "etc").stdout
 
 
-def fall_back(user):
+def fail_without_wireguard(user):
     rules = "table ip closed { chain input { type filter hook input priority 0; iifname manor0 drop; }; }"
     user.cluster.run("node2", "nft", rules)
-    output = user.setup("node2").stdout
+    output = user.setup("node2", status=1).stderr
     assert "10.212.0.2:22682 arrives from 10.212.0.1, but this machine drops it" in output
-    assert "continues without encryption" in output and "manor0" not in user.cluster.run("node1", "ip", "link")
+    assert "add --no-encrypt" in output and "manor0" not in user.cluster.run("node1", "ip", "link")
+    assert not user.cluster.file("node2", "/etc/manor/cluster.key").exists()
+    user.setup("node2", "--no-encrypt")
     user.cluster.run("node2", "nft", "delete table ip closed")
     user.deploy("v1")
     cross_overlay_in_one_piece(user, mtu=1230)
@@ -66,11 +68,12 @@ def forget_and_rotate(user):
     wait_until(lambda: "httpd" not in cluster.run("node2", "ps", "ax"), user.describe)
 
 
-def encrypt_unasked(user):
+def encrypt(user):
     """Both machines also have new host names, which the cluster ignores."""
     for node in user.cluster.names:
         user.cluster.run(node, "hostname", f"renamed-{node}")
-    assert f"node2 10.212.0.2 (WireGuard at {user.cluster.address('node2')}:51821)" in user.setup("node2").stdout
+    output = user.setup("node2", "--encrypt").stdout
+    assert f"node2 10.212.0.2 (WireGuard at {user.cluster.address('node2')}:51821)" in output
     cross_overlay_in_one_piece(user, mtu=1170)
     assert list(user.service_map()["nodes"]) == ["node1", "node2"]
 

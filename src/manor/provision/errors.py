@@ -23,10 +23,6 @@ class ClusterBusy(SetupFailed):
     """Another administrator is changing the cluster."""
 
 
-class WireguardUnusable(SetupFailed):
-    """WireGuard is installed, but does not start or carries no traffic."""
-
-
 def refuse_if(problems: Iterable[str]) -> None:
     if text := "\n".join(problems):
         raise SetupFailed(f"{text}\nnothing was changed")

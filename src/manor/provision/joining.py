@@ -18,7 +18,7 @@ from manor.http.client import ClientError
 from manor.model.responses import Status
 from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision.clusters import Cluster, Host
-from manor.provision.errors import SetupFailed, WireguardUnusable
+from manor.provision.errors import SetupFailed
 from manor.provision.remote import RemoteFailed
 
 T = TypeVar("T")
@@ -34,8 +34,7 @@ def in_parallel(work: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
         futures = [pool.submit(work, item) for item in listed]
     failures = [error for future in futures if isinstance(error := future.exception(), ManorError)]
     if failures:
-        kind = WireguardUnusable if all(isinstance(error, WireguardUnusable) for error in failures) else SetupFailed
-        raise kind("\n".join(map(str, failures)))
+        raise SetupFailed("\n".join(map(str, failures)))
     return [future.result() for future in futures]
 
 

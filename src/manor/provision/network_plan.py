@@ -3,6 +3,7 @@
 - Members that hear each other keep their addresses, and are not probed.
 - Machines that meet for the first time use a private network if one connects them all, and otherwise WireGuard.
 - A cluster that already has several nodes never gets WireGuard unasked.
+- Nodes use a public address without WireGuard only after `--no-encrypt`.
 """
 
 from __future__ import annotations
@@ -34,10 +35,6 @@ class NetworkPlan:
     endpoints: Mapping[str, str] = field(default_factory=dict)  # for WireGuard, without the port
     adds_wireguard: bool = False  # unasked
 
-    @property
-    def has_fallback(self) -> bool:
-        return self.adds_wireguard and bool(self.addresses)
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkPlanner:
@@ -52,31 +49,37 @@ class NetworkPlanner:
 
         Raises SetupFailed with what was observed, if the machines cannot reach each other.
         """
+        plan = self._choose()
+        if not (plan.adds_wireguard or self.cluster.file.wireguard_network or self.choice.no_encrypt):
+            refuse_if(self._find_public_addresses(plan)[:_FAILURES_SHOWN])
+        return plan
+
+    def _choose(self) -> NetworkPlan:
         if len(self.nodes) < 2:
-            if self.survey.unreachable and self.survey.record and self.cluster.file.wireguard_network is None:
-                self._refuse_to_go_public(NetworkPlan())
             return NetworkPlan()
         if self.cluster.file.wireguard_network is not None:
             return self._extend_mesh()
         if len(self.survey.logins) < 2:
             return self._first_contact(may_encrypt=not self.choice.no_encrypt)
-        plan = self._extend_network()
-        self._refuse_to_go_public(plan)
-        return plan
+        return self._extend_network()
 
-    def _refuse_to_go_public(self, plan: NetworkPlan) -> None:
-        """Refuse to move a node from a private address to a public one without encryption.
-
-        An outage of the private network must not leave the traffic in clear text on the internet.
-        """
-        if plan.adds_wireguard or self.interface_given or self.choice.no_encrypt:
-            return
-        before = {name: member.address for name, member in self.survey.require_record().live_members.items()}
+    def _find_public_addresses(self, plan: NetworkPlan) -> list[str]:
+        """Describe the public addresses at which other nodes would reach these."""
+        if len(self.nodes) < 2 and not self.survey.unreachable:
+            return []
+        members = self.survey.record.live_members if self.survey.record else {}
+        problems = []
         for node in self.nodes:
-            old, new = before.get(node.name), plan.addresses.get(node.login, node.address)
-            if old and is_private(old) and not is_private(new):
-                remedy = "restore the private network, or add --encrypt or --no-encrypt"
-                refuse_if([f"{node.login}: would move from {old} to the public address {new}; {remedy}"])
+            address = plan.addresses.get(node.login, node.address)
+            if is_private(address):
+                continue
+            remedy = "add --encrypt for WireGuard, or --no-encrypt to accept clear text for good"
+            if node.name in members and is_private(old := members[node.name].address):
+                problem = f"would move from {old} to the public address {address}; restore the private network, or"
+            else:
+                problem = f"traffic between the nodes would pass its public address {address} unencrypted;"
+            problems.append(f"{node.login}: {problem} {remedy}")
+        return problems
 
     def _first_contact(self, *, may_encrypt: bool) -> NetworkPlan:
         parties = [self._party(node) for node in self.nodes]

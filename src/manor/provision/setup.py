@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -23,9 +22,9 @@ from manor.packaging.targets import MACHINES, Target
 from manor.provision import addresses, local_copy, node_config, planning, ufw, wireguard
 from manor.provision.clusters import DEFAULT, Cluster, Host
 from manor.provision.credentials import is_rotating
-from manor.provision.errors import SetupFailed, WireguardUnusable, refuse_if
+from manor.provision.errors import SetupFailed, refuse_if
 from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.joining import has_leader, in_parallel, wait_until_joined
+from manor.provision.joining import in_parallel, wait_until_joined
 from manor.provision.network_plan import NetworkPlan, NetworkPlanner, mesh_failures
 from manor.provision.packages import (
     Package,
@@ -45,7 +44,6 @@ from manor.provision.readmission import readmit
 from manor.provision.record import (
     Record,
     Settings,
-    live_tokens,
     with_network,
     with_node_builds,
     with_proxies,
@@ -55,6 +53,7 @@ from manor.provision.record import (
 from manor.provision.requirements import refuse_unmet
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import survey_after_failures
+from manor.provision.upgrade import can_run_beside, upgrade_in_turn, upgrade_without_leader
 from manor.trust.keys import generate_key
 from manor.trust.tokens import Tokens
 
@@ -139,7 +138,6 @@ class _Setup:
         node_builds = True if is_new and options.node_builds is None else options.node_builds
         self.record = with_node_builds(self.record, node_builds)
         self._say_what_was_found()
-        self._warn_about_downgrade()
         settings = self.record.settings
         self.etc = self._choose_etc(settings)
         file.hosts = planning.known_hosts(self.survey, file)
@@ -226,13 +224,6 @@ class _Setup:
         if is_rotating(self.record):
             warn("a key rotation is unfinished", "run `manor key rotate`", say=say)
 
-    def _warn_about_downgrade(self) -> None:
-        names = ", ".join(sorted({entry.name for entry in live_tokens(self.record) if entry.limit_reads}))
-        if names and any(
-            node.package and is_downgrade(node.package, self.packages[node.login].version) for node in self.facts
-        ):
-            warn(f"a release that cannot limit a token's reads disables these tokens: {names}", say=self.display.say)
-
     def _choose_etc(self, settings: Settings) -> EtcFiles | None:
         file = self.cluster.file
         if self.options.etc is not None:
@@ -260,8 +251,6 @@ class _Setup:
         self.record, name = local_copy.with_personal_token(self.cluster, self.record)
         if name is not None and self.survey.record is not None:
             self.display.say(f"created the token {name} for this computer")
-        if any(map(self._is_outdated, self.facts)) and self._lacks_own_token():
-            self.nodes.share_tokens(self.survey, self.record)  # the upgrade needs it to see that each node is back
 
     def _lacks_own_token(self) -> bool:
         """Return whether a member would reject this computer: its token is new, or the member was down when it was."""
@@ -276,7 +265,7 @@ class _Setup:
             ensure_built(packages[login], display)
         if old:
             members = [host for host in cluster.file.hosts if self._can_rejoin(host) and host.login not in new]
-            upgrade(_with_hosts(cluster, members), {login: packages[login] for login in old}, display)
+            self._upgrade(_with_hosts(cluster, members), {login: packages[login] for login in old})
         in_parallel(lambda login: install(cluster.remote(login), login, packages[login], display), new)
         with_ingress = self.logins if cluster.file.default_sandbox else []
         added = in_parallel(
@@ -289,6 +278,16 @@ class _Setup:
             lambda login: install_build_tools(cluster.remote(login), packages[login], display), builders
         )
         return bool(old or new or any(added))
+
+    def _upgrade(self, members: Cluster, packages: Mapping[str, Package]) -> None:
+        logins = {host.login for host in members.file.hosts}
+        if not can_run_beside([node for node in self.facts if node.login in logins]):
+            upgrade_without_leader(members, packages, self.display)
+            return
+        # This computer needs its token to see that each node is back.
+        if self._lacks_own_token():
+            self.nodes.share_tokens(self.survey, self.record)
+        upgrade_in_turn(members, packages, self.display)
 
     def _can_rejoin(self, host: Host) -> bool:
         """Return whether a member works with its present configuration, so that an upgrade can wait for it."""
@@ -303,31 +302,29 @@ class _Setup:
             state = self.states[login]
             return state.node_key if state.node_key and not state.is_blank else self.nodes.create_node_key(login)
 
-        hosts, changed = self._connect_or_fall_back()
+        hosts, changed = self._connect_hosts()
         node_keys = dict(zip(self.logins, in_parallel(node_key, self.logins), strict=True))
         self.record = planning.with_hosts(self.record, hosts, node_keys)
         hosts = [msgspec.structs.replace(host, serial=self.record.members[host.name].serial) for host in hosts]
         return hosts, changed
 
-    def _connect_or_fall_back(self) -> tuple[list[Host], bool]:
+    def _connect_hosts(self) -> tuple[list[Host], bool]:
         cluster = replace(self.cluster, name=self.record.name)
-        connect = partial(connect_hosts, cluster, self.facts, self.display, interface_given=bool(self.options.listen))
         try:
-            return connect(plan=self.network)
+            return connect_hosts(
+                cluster, self.facts, self.display, interface_given=bool(self.options.listen), plan=self.network
+            )
         except SetupFailed as error:
             if not self.network.adds_wireguard:
                 raise
-            if not (self.network.has_fallback and isinstance(error, WireguardUnusable)):
-                with contextlib.suppress(SetupFailed):  # the first error is the one to report
-                    wireguard.remove_mesh(cluster, self.logins)
-                raise
-            self.display.say(str(error))
-            warn("WireGuard does not work, so setup continues without encryption", say=self.display.say)
-        wireguard.remove_mesh(cluster, self.logins)
-        cluster.file.wireguard_network = None
-        self._check_addresses()
-        ufw.allow_cluster_traffic(cluster, self.facts, self.display)
-        return connect()
+            # The error to report is the first one.
+            with contextlib.suppress(SetupFailed):
+                wireguard.remove_mesh(cluster, self.logins)
+            if self.network.addresses:
+                raise SetupFailed(
+                    f"{error}\nto use no WireGuard and send clear text instead, add --no-encrypt"
+                ) from error
+            raise
 
     def _configure(self, hosts: Sequence[Host]) -> bool:
         cluster, file = self.cluster, self.cluster.file
@@ -405,8 +402,6 @@ class _Setup:
             display.say("nothing had to be changed")
         self._warn_about_lost_backup_settings()
         self._warn_about_absent_members()
-        if not self.record.network.no_encrypt and (warning := addresses.clear_text_warning(hosts)):
-            warn(warning, say=display.say)
         if limits := fault_tolerance(len(self.cluster.file.hosts)):
             display.say(f"note: {limits}")
         has_etc = bool(self.etc) or any(state.has_etc for state in self.states.values())
@@ -444,15 +439,6 @@ def choose_packages(facts: Sequence[Facts], options: SetupOptions) -> dict[str, 
     return chosen
 
 
-def upgrade(cluster: Cluster, packages: Mapping[str, Package], display: Display) -> None:
-    """Upgrade the nodes one by one: a member must rejoin the cluster before the next node is touched."""
-    had_leader = has_leader(cluster)
-    for login, package in packages.items():
-        install(cluster.remote(login), login, package, display)
-        if member := [host for host in cluster.file.hosts if host.login == login]:
-            wait_until_joined(cluster, member, display, leader=had_leader)
-
-
 def connect_hosts(
     cluster: Cluster,
     facts: Sequence[Facts],
@@ -466,14 +452,13 @@ def connect_hosts(
     if network is None:
         return [host_of(node, known.get(node.login), cluster.name, facts) for node in facts], False
     plan = plan or NetworkPlan()
-    within_s = wireguard.HANDSHAKE_BEFORE_FALLBACK_S if plan.has_fallback else wireguard.HANDSHAKE_WITHIN_S
     peers, changed = wireguard.join_mesh(
-        cluster, network, facts, display, interface_given=interface_given, endpoints=plan.endpoints, within_s=within_s
+        cluster, network, facts, display, interface_given=interface_given, endpoints=plan.endpoints
     )
     before = {host.wireguard for host in known.values()}
     if new := {node.name: peers[node.login] for node in facts if peers[node.login] not in before}:
         if failures := mesh_failures(cluster, {login: peer.address for login, peer in peers.items()}):
-            raise WireguardUnusable("\n".join(failures))
+            raise SetupFailed("\n".join(failures))
         chosen = (f"{name} {peer.address} (WireGuard at {peer.endpoint})" for name, peer in new.items())
         display.say(f"cluster addresses: {', '.join(chosen)}")
     facts = [replace(node, address=peers[node.login].address) for node in facts]

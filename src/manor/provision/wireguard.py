@@ -19,7 +19,7 @@ from typing import Final
 from manor.delivery.progress import Display
 from manor.provision.addresses import is_private
 from manor.provision.clusters import Cluster, Host
-from manor.provision.errors import SetupFailed, WireguardUnusable
+from manor.provision.errors import SetupFailed
 from manor.provision.joining import in_parallel
 from manor.provision.preflight import Facts
 from manor.provision.remote import RemoteFailed
@@ -30,7 +30,6 @@ DEFAULT_NETWORK: Final = "10.212.0.0/16"
 PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN
 MTU: Final = 1380  # fits the 1460 bytes of common cloud networks; a node with a narrower route takes less
 HANDSHAKE_WITHIN_S: Final = 60
-HANDSHAKE_BEFORE_FALLBACK_S: Final = 20
 
 
 def parse_network(text: str) -> str:
@@ -49,7 +48,6 @@ def join_mesh(
     *,
     interface_given: bool,
     endpoints: Mapping[str, str] | None = None,
-    within_s: int = HANDSHAKE_WITHIN_S,
 ) -> tuple[dict[str, WireguardPeer], bool]:
     """Connect all machines. Returns their peers by login, and whether anything changed. Raises SetupFailed.
 
@@ -75,10 +73,12 @@ def join_mesh(
 
     def verify(login: str) -> None:
         wanted = " ".join(peer.public_key for peer in present.values())
-        keys = cluster.remote(login).run(shell_script("wireguard_silent_peers"), str(within_s), wanted).split()
+        keys = (
+            cluster.remote(login).run(shell_script("wireguard_silent_peers"), str(HANDSHAKE_WITHIN_S), wanted).split()
+        )
         if silent := [f"{other} at {peer.endpoint}" for other, peer in present.items() if peer.public_key in keys]:
-            raise WireguardUnusable(
-                f"{login}: no WireGuard handshake with {', '.join(silent)} in {within_s} s; "
+            raise SetupFailed(
+                f"{login}: no WireGuard handshake with {', '.join(silent)} in {HANDSHAKE_WITHIN_S} s; "
                 f"one of each pair must receive UDP on port {PORT}, or choose another interface with --listen"
             )
 
@@ -140,7 +140,7 @@ def _configure(cluster: Cluster, login: str, network: str, peers: Mapping[str, W
     )
     if outcome == "failed":
         remedy = "see journalctl -u wg-quick@manor0 (a kernel without it needs wireguard-go)"
-        raise WireguardUnusable(f"{login}: WireGuard failed to start; {remedy}")
+        raise SetupFailed(f"{login}: WireGuard failed to start; {remedy}")
     return bool(outcome)
 
 
