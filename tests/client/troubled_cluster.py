@@ -22,6 +22,7 @@ from manor.features import Feature
 from manor.http.pipelining import STOP_ON_FAILURE
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems
+from manor.model.protocol import PROTOCOL
 from manor.model.responses import Leader, NodeOffer, Status
 from manor.model.rules.majority import describe_lost_majority
 from manor.model.schedule import found_at, hash_of
@@ -68,6 +69,7 @@ class TroubledCluster(VirtualClock):
         self.stop_s = 5
         self.crashes_after_s = math.inf  # of instances that start from now on
         self.features = [feature.value for feature in Feature]
+        self.protocols = dict.fromkeys(NODES, PROTOCOL)
         self.after_change = self.before_sleep = lambda: None
         self.lost = set()  # nodes that never come back
         self.scripts = {}  # by its text or the name of its call: what it does, given the node and the request
@@ -212,6 +214,7 @@ class TroubledCluster(VirtualClock):
                 del running[instance]
             instances = {instance: self._describe(life) for instance, life in running.items()}
             node["report"] |= {"instances": instances, "features": self.features, "commands": {}}
+            node["report"]["protocol"] = self.protocols[name]
             if name in self._stale or name in self.powered_off:
                 node["state"] = "dead"
             elif name in self.unmanaged and name in self._nodes:

@@ -3,6 +3,7 @@
 import sys
 
 from manor.features import Feature
+from manor.model.protocol import PROTOCOL
 from manor.provision.remote import THIS_MACHINE, Remote
 
 # Logs the module, and gives it the lithos config of this directory.
@@ -23,6 +24,7 @@ def installed_node(home, modules=None):
     (home / "bin/python3").write_text(PYTHON.format(python=sys.executable, home=home))
     (home / "bin/python3").chmod(0o755)
     if modules is None:
+        (home / "protocol").write_text(f"{PROTOCOL}\n")
         (home / "features").write_text("\n".join(Feature))
     for module in modules or ():
         file = home / "lib/python3.11/site-packages/manor" / module

@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from msgspec import Struct
 
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
+from manor.cli.protocol_rules import rule_of
 from manor.cli.suggestions import CommonOptions, complete_commands
-from manor.client import changes
+from manor.client import changes, protocol_check
 from manor.config.errors import ManorError, NotFound
 from manor.findings import Finding, Severity, line_of, warn
 from manor.http import agent_clock
@@ -64,8 +65,12 @@ class Context:
 
     @cached_property
     def agent(self) -> Client:
-        """An API client for a node that responds."""
-        return self.cluster.any_agent()
+        """An API client for a node that responds. Raises OtherProtocol."""
+        from manor.client.connection import Connection
+
+        agent = self.cluster.any_agent()
+        Connection(agent).check_protocol()
+        return agent
 
     @cached_property
     def connection(self) -> Connection:
@@ -157,7 +162,7 @@ class Command(Struct, frozen=True):
         cleanup = contextlib.ExitStack()
         context = Context(chosen_parser, options, cleanup)
         try:
-            with cleanup:
+            with protocol_check.applying(rule_of(chosen_parser.prog.removeprefix("manor "), options)), cleanup:
                 status: int = _run(chosen.run, context)
             sys.stdout.flush()
         except ManorError as error:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar, overload
 from urllib.parse import urlencode
 
+from manor.client import protocol_check
 from manor.client import wait as waiting
 from manor.client.changes import may_have_arrived
 from manor.client.responses import Responses
@@ -34,9 +35,10 @@ from manor.client.wait import (
 from manor.config.errors import ManorError
 from manor.http.client import Call, Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.actions import Action, ActionResult, read_result
-from manor.model.responses import CurrentSchedule
+from manor.model.responses import CurrentSchedule, NodeInfo
 
 MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build
+_BRIEF_NODES: Final = "/v1/nodes?brief=1"
 
 T = TypeVar("T")
 
@@ -64,6 +66,20 @@ class Connection:
         """Request in one round trip what `get` is about to be asked for."""
         self._responses.read_ahead(paths)
 
+    def check_protocol(self) -> None:
+        """Compare the live nodes' protocol numbers with this program's. Raises OtherProtocol.
+
+        It sends no request once all are known, or if they were read ahead. It does not wait for a leader, which alone
+        has all reports, so each attempt at an action checks again.
+        """
+        if not protocol_check.is_due():
+            return
+        self.read_ahead(_BRIEF_NODES)
+        nodes: dict[str, NodeInfo] | None = self._responses.known(_BRIEF_NODES, dict[str, NodeInfo])
+        if nodes:
+            live = {name: node for name, node in nodes.items() if node.state != "dead"}
+            protocol_check.check_protocols({name: node.protocol for name, node in live.items()})
+
     def view(self, *, needs_leader: bool = False) -> ClusterView:
         """Return the cluster. A command that changes it needs a leader's view, which has all reports."""
         return self.wait(lambda snapshot: Done(snapshot.view), within_s=0, needs_leader=needs_leader)
@@ -77,6 +93,7 @@ class Connection:
 
     def prepare_call(self, action: Action) -> Call:
         """Return the request of an action that the caller sends once, together with others."""
+        self.check_protocol()
         return Call("POST", "/v1/action", self._prepare_change(action.to_document()))
 
     def _prepare_change(self, document: dict[str, Any]) -> dict[str, Any]:
@@ -86,13 +103,16 @@ class Connection:
     def _send_action(self, document: dict[str, Any]) -> Any:
         """Send an action, and again while the leader changes or a node restarts.
 
-        The id tells the scheduler that it is the same one. Once the action may have lasted, a failure says so: an older
+        The id tells the scheduler that it is the same one. Once the action may have lasted, a failure says so: a custom
         scheduler may be refusing its repetition.
         """
         request = self._prepare_change(document)
         failures: list[ClientError] = []
 
         def send() -> Any:
+            self.check_protocol()
+            # The next attempt may find a leader, and so other reports.
+            self._responses.clear()
             try:
                 return self.agent.send_action(request)
             except ClientError as error:
@@ -193,7 +213,8 @@ class Connection:
                 self._schedule_hash = briefly.get(f"/v1/next-schedule?{query}", CurrentSchedule).hash
         except NoAnswer:
             self.leave()
-        except ClientError:  # an older node, or a failure that the next check will find
+        except ClientError:
+            # The next check finds the cause.
             waiting.clock.sleep(at_most_s)
 
 

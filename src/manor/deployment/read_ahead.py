@@ -14,8 +14,9 @@ _REPORTS_MAX: Final = 10  # more are a larger response than a round trip is wort
 
 
 def read_cluster_ahead(connection: Connection) -> None:
-    """Read what every deployment needs."""
+    """Read what every deployment needs. Raises OtherProtocol."""
     connection.read_ahead(*_CLUSTER)
+    connection.check_protocol()
 
 
 def read_projects_ahead(connection: Connection, projects: Iterable[str]) -> None:

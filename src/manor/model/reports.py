@@ -12,6 +12,8 @@ from manor.model.data_observation import DataObservation
 from manor.model.ingress.status import IngressStatus
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
+from manor.model.protocol import PROTOCOL, UNSTATED_PROTOCOL
+from manor.model.protocol_1 import ReportFields
 from manor.volumes.operation import Progress
 from manor.volumes.replication import StorageReport
 from manor.volumes.stores import Store
@@ -105,7 +107,7 @@ class MachineFacts(msgspec.Struct, frozen=True, kw_only=True):
     capacity: dict[str, float] = {}
 
 
-class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
+class NodeReport(ReportFields, msgspec.Struct, frozen=True, kw_only=True):
     """A node's report. Unknown fields are hidden from the scheduler.
 
     Exclude volatile fields, such as load, from both comparisons: `_essence` below, or each report triggers a round;
@@ -115,6 +117,7 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     hostname: str
     version: str = ""
+    protocol: int = UNSTATED_PROTOCOL
     at: int
     schedule: str | None = None
     roles: dict[str, RoleReport] = {}
@@ -125,10 +128,8 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     instances: dict[str, Instance] | None = None  # None: there is no lithos
     jobs: dict[str, Job] = {}
     default_sandbox: bool = False  # it accepts images for roles that have no sandbox file
-    state_format: int = 1  # the newest STATE_FORMAT that the node would understand as leader
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
     routes_generation: int = 0  # of the service map that its lithos has applied
-    ingress_format: int = 1  # the newest INGRESS_FORMAT that it serves
     ingress: IngressStatus | None = None  # None: the node is too old
     network: NetworkStatus | None = None  # likewise, or its lithos does not run
     prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
@@ -136,7 +137,6 @@ class NodeReport(msgspec.Struct, frozen=True, kw_only=True):
     backups: BackupReport | None = None  # None: the node is too old
     volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
     commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old
-    features: list[str] | None = None  # read it with `has_feature`; None: the node or its leader is too old
     failed_deliveries: list[str] | None = None  # images as SANDBOX/NAME, and background tasks; None: likewise
     supervisor_stopped: bool = False  # lithos is installed, but does not run
     boot_id: str = ""
@@ -173,6 +173,7 @@ class InputReport(NodeReport, frozen=True, kw_only=True):
     id: str = ""
     hostname: str = ""
     at: int = 0
+    protocol: int = PROTOCOL
     state_format: int = STATE_FORMAT
     container_format: int = CONTAINER_FORMAT
     volume_operations: dict[str, Progress] | None = msgspec.field(default_factory=dict)

@@ -216,6 +216,11 @@ class NodeInfo(Struct, frozen=True, kw_only=True):
     ambiguous: bool = False  # another member has its name and address, and is not known to be dead yet
 
     @property
+    def protocol(self) -> int | None:
+        """The node's protocol number, or None without a report."""
+        return None if self.report is None else max(self.report.protocol, self.report.least_protocol)
+
+    @property
     def reboot_pending(self) -> bool:
         return self.state == "alive" and self.report is not None and self.report.reboot_pending
 

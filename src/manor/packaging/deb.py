@@ -18,8 +18,9 @@ from typing import Final
 
 import msgspec
 
-from manor.features import Feature
 from manor.kernel.files import write_whole
+from manor.model.protocol import PROTOCOL, PROTOCOL_FILE
+from manor.model.protocol_1 import FEATURES_FILE, FEATURES_TEXT
 from manor.packaging import bytecode, manuals, sources
 from manor.packaging.archive import MTIME, File, Layer, pack_deb, pack_layer
 from manor.packaging.sources import PACKAGE, SHARE
@@ -160,7 +161,8 @@ def _commands(target: Target) -> dict[str, File]:
     config = f"home = /usr/bin\ninclude-system-site-packages = false\nversion = {target.python}\n"
     files = {
         f"{HOME}/pyvenv.cfg": File(config.encode()),
-        f"{HOME}/features": File("".join(f"{feature}\n" for feature in Feature).encode()),
+        PROTOCOL_FILE.removeprefix("/"): File(f"{PROTOCOL}\n".encode()),
+        FEATURES_FILE.removeprefix("/"): File(FEATURES_TEXT.encode()),
         f"{HOME}/bin/python3": File(mode=0o777, link=f"/usr/bin/python{target.python}"),
     }
     for name, entry in sources.entry_points().items():

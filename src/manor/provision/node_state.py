@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.model.protocol import PROTOCOL
 from manor.provision.errors import SetupFailed
 from manor.provision.key_files import parse_cluster_keys, parse_identities, sandbox_key_paths
 from manor.provision.keyring import (
@@ -45,6 +46,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     hostname: str = ""  # differs from `name` if it has changed since the node joined
     machine_id: str = ""
+    protocol: int = PROTOCOL
     record: Record | None = None  # None until this release has set it up
     cluster_keys: tuple[str, ...] = ()
     tokens: tuple[TokenEntry, ...] | None = None  # None if the file is missing or empty

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.features import Feature
+from manor.model.protocol import UNSTATED_PROTOCOL
 from manor.ports import CANTAL_PORT
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
@@ -174,6 +175,7 @@ def parse_state(output: str) -> NodeState:
         parse_files(text("name"), {path: content for path, content in values.items() if path.startswith("/")}),
         hostname=text("hostname"),
         machine_id=text("machine_id"),
+        protocol=int(text("protocol")) if text("protocol").isdecimal() else UNSTATED_PROTOCOL,
         addresses=tuple(text("addresses").split()),
         peers=peers,
         daemon_options=text("/etc/default/cantal"),

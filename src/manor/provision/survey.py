@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, runtime_checkable
 
+from manor.client.protocol_check import check_protocols
 from manor.client.wait import Done, Outcome, Waiting, poll
 from manor.provision.adoption import adopt, is_same_cluster
 from manor.provision.clones import clone_problems
@@ -101,6 +102,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
     """Read the saved hosts, the named ones, and every node that they know of. Changes nothing.
 
     Raises:
+        OtherProtocol: a member has another protocol number, and the command would change something.
         TwoClusters: the machines belong to different clusters.
         SetupFailed: a named machine cannot be read, or is a copy of a node.
     """
@@ -117,6 +119,7 @@ def survey_cluster(nodes: Nodes, saved: ClusterFile, named: Sequence[str] = ()) 
         )
         if not (pending := list(dict.fromkeys(logins[0] for logins in untried if logins))):
             survey = _describe(record, read, ours, candidates, saved, named)
+            check_protocols({name: state.protocol for name, state in survey.configured.items()})
             states = {login: state for login, state in read.items() if isinstance(state, NodeState)}
             refuse_if(clone_problems(named, states, {name: survey.logins[name] for name in survey.unreachable}))
             return survey

@@ -14,6 +14,7 @@ for file in ${own:-} $sandboxes $keys /etc/default/cantal; do
     [ ! -f "$file" ] || put "$file" < "$file"
 done
 exec 9<&-
+cat /usr/lib/manor/protocol 2>/dev/null | put protocol
 hostname | put hostname
 node_name | put name
 cat /etc/machine-id 2>/dev/null | put machine_id

@@ -560,9 +560,13 @@ export type NodeOffer = {
 }
 
 export type NodeReport = {
+  state_format?: number
+  ingress_format?: number
+  features?: Array<string> | null
   id: string
   hostname: string
   version?: string
+  protocol?: number
   at: number
   schedule?: string | null
   roles?: Record<string, RoleReport>
@@ -573,10 +577,8 @@ export type NodeReport = {
   instances?: Record<string, Instance> | null
   jobs?: Record<string, Job>
   default_sandbox?: boolean
-  state_format?: number
   container_format?: number
   routes_generation?: number
-  ingress_format?: number
   ingress?: IngressStatus | null
   network?: NetworkStatus | null
   prepared_images?: Array<string> | null
@@ -584,7 +586,6 @@ export type NodeReport = {
   backups?: BackupReport | null
   volume_operations?: Record<string, Progress> | null
   commands?: Record<string, CommandContainer> | null
-  features?: Array<string> | null
   failed_deliveries?: Array<string> | null
   supervisor_stopped?: boolean
   boot_id?: string

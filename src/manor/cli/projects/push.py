@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from manor.cli.project import choose_cluster
 from manor.cli.runner import Command, Context, Parser
+from manor.client.connection import Connection
 from manor.client.options import URL, read_token
 from manor.client.push import Options, push
 from manor.config.units import parse_duration, parse_size
@@ -27,6 +28,7 @@ EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no 
 
 def _run(context: Context) -> int:
     agent, transport = _way(context.options)
+    Connection(agent).check_protocol()
     options = _options(context.options, transport)
     for layer, root in shared_layers(find_source(options.image).root).items():
         name = posixpath.join(posixpath.dirname(options.name or ""), layer)

@@ -21,7 +21,6 @@ from manor import VERSION
 from manor.config.errors import ConfigError
 from manor.delivery.layers import missing_layers
 from manor.delivery.receiver import Place
-from manor.features import Feature
 from manor.kernel.inotify import Watches
 from manor.kernel.pending_reboot import is_reboot_pending
 from manor.kernel.process import boot_id
@@ -31,12 +30,12 @@ from manor.model.backup_status import BackupReport, report_backups
 from manor.model.health.instance_history import History, mark_crash_loops
 from manor.model.ingress.status import IngressStatus
 from manor.model.limits import scaled_timeout
+from manor.model.protocol import PROTOCOL
+from manor.model.protocol_1 import REPORT_FIELDS
 from manor.model.reports import (
     ARCHITECTURE_FACT,
     CONTAINER_FORMAT,
-    INGRESS_FORMAT,
     REPORT_BYTES_MAX,
-    STATE_FORMAT,
     CommandContainer,
     Instance,
     Job,
@@ -335,10 +334,9 @@ class Reporter:
             id=node.identity.id,
             hostname=node.identity.hostname,
             version=VERSION,
-            state_format=STATE_FORMAT,
+            protocol=PROTOCOL,
             container_format=CONTAINER_FORMAT,
-            ingress_format=INGRESS_FORMAT,
-            features=[feature.value for feature in Feature],
+            **msgspec.structs.asdict(REPORT_FIELDS),
             at=node.outside.wall_ms(),
             schedule=None if stable is None else self._stored,
             roles={
