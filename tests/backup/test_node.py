@@ -60,6 +60,21 @@ def node(tmp_path):
     return node
 
 
+@pytest.mark.parametrize("directory", [".", "18/docker"])
+def test_a_stored_archive_is_restored_without_its_replication_slots(node, directory):
+    data = node.target(KEY).path / directory
+    for name in ("PG_VERSION", "global/pg_control", "pg_replslot/sync/state", "pg_replslot/standby.dropped"):
+        (data / name).parent.mkdir(parents=True, exist_ok=True)
+        (data / name).write_text("18\n")
+    (node.stored / KEY).mkdir(parents=True)
+    with tarfile.open(node.stored / KEY / "20261224T180000Z.tar.gz", "w:gz") as archive:
+        archive.add(node.target(KEY).path, ".")
+    restore.stage(node, stored.list_stored(node)[0], KEY, "transfer")
+    Volume(node.target(KEY).path).activate("transfer")
+    assert os.listdir(data / "pg_replslot") == []
+    assert list(restore.read_notes(node.target(KEY)).dropped_slots) == ["standby", "sync"]
+
+
 def test_a_restore_has_owners_links_and_consistent_copies_and_keeps_what_it_replaces(node):
     volume = node.target(KEY).path
     (volume / "upload").write_text("live")

@@ -86,6 +86,7 @@ class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
     logins: str = ""  # the names of those that have got the deployed passwords
     login_failure: str = ""  # why none could
     has_other_logins: bool = False  # for certain
+    dropped_slots: Sequence[str] = ()  # PostgreSQL's replication slots
 
 
 class LoginTrial(msgspec.Struct, frozen=True, kw_only=True):

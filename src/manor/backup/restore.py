@@ -23,6 +23,7 @@ from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.journal import logging_errors
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.backup.node import Node, now_ms
+from manor.backup.replication_slots import drop_slots
 from manor.backup.sparse_files import download, plan_download
 from manor.backup.staged_server import prepare_database
 from manor.backup.timelines import DataDirectory
@@ -121,8 +122,9 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
     is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
     is_own = is_own_cluster and snapshot.volume == f"{target.sandbox}/{target.name}"
     sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
+    dropped_slots = drop_slots(restored.data)
     notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)
-    return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest))
+    return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest), dropped_slots=dropped_slots)
 
 
 @contextlib.contextmanager

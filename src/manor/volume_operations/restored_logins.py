@@ -1,4 +1,4 @@
-"""Say what a restore has done to the passwords of its databases; see `backup/logins.py`."""
+"""Say what a restore has done to the passwords and replication slots of its databases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator
 
 from manor.backup.protocol import ReadNotes
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.operation import Operation
@@ -29,6 +29,9 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
         except ManorError as error:
             nodes.transfer.warn(f"the passwords in {step.volume} are unchecked: {error}")
             continue
+        if notes.dropped_slots:
+            slots = ", ".join(map(visible, notes.dropped_slots))
+            nodes.transfer.say(f"{step.volume}: dropped the replication slots {slots}; set up their consumers again")
         if notes.logins:
             nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
             nodes.transfer.say("to roll back to a release with other passwords, first set those in the database")

@@ -93,6 +93,22 @@ def test_the_databases_own_archive_gets_each_new_timeline_whole(machine, node, r
     database.wait_until_covered()
 
 
+def test_a_restore_drops_and_names_the_replication_slots(machine, node, request):  # noqa: F811
+    database = Streamed(machine, node, request, settings="-c wal_level=logical")
+    database.query("select pg_create_logical_replication_slot($$sync$$, $$pgoutput$$)")
+    database.query("select pg_create_physical_replication_slot($$standby$$, true)")
+    paused = take.back_up(node, KEY)
+    moment = stream_around_a_moment(database)
+    [replay] = database.replays(moment)
+    base = node.restic().run(["ls", replay.id]).decode()
+    assert "pg_replslot/sync.dropped" in base and "pg_replslot/sync/" not in base
+    for snapshot, rows in ((replay, [0, 1]), (paused, [0])):
+        database.restore_from(snapshot)
+        assert (database.rows(), database.query("select slot_name from pg_replication_slots")) == (rows, [])
+        assert list(restore.read_notes(node.target(KEY)).dropped_slots) == ["standby", "sync"]
+        database.query("select pg_create_logical_replication_slot($$sync$$, $$pgoutput$$)")
+
+
 @pytest.mark.parametrize("servers", [None, *OTHER_VERSIONS])
 def test_a_moment_between_a_restore_and_the_next_base_comes_from_the_earlier_base(
     machine,  # noqa: F811

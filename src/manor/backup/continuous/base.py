@@ -24,6 +24,7 @@ from manor.backup.drill_lock import find_request
 from manor.backup.model import BackupFailed, Capture, Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
+from manor.backup.replication_slots import leave_out_slots
 
 NEW_BASE_FILE: Final = "new-base"  # in a volume's private directory: `manor backup now` asks for one
 _BASE_EVERY_MS: Final = 86_400_000
@@ -84,7 +85,8 @@ def take_base(node: Node, stream: Stream) -> Base:
         if snapshot.generation != stream.generation or not control.is_in_production:
             raise BackupFailed("method", "the database has stopped or was replaced")
         _save_control(target, stream, control, work)
-        left_out = ("global/pg_control", "pg_wal", "postmaster.pid")
+        slots = leave_out_slots(target.path, stream.directory, work / "copies")
+        left_out = ("global/pg_control", "pg_wal", "postmaster.pid", *slots)
         capture = Capture(BASE, excludes=[os.path.normpath(f"{stream.directory}/{name}") for name in left_out])
         # Two writes can leave a file with the same times, so restic must not skip any.
         snapshot_id = take.store(node, target, snapshot, capture, work, tag=BASE_TAG, reads_all=True)
