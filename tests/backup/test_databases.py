@@ -176,7 +176,7 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         copy = wait_until(holder, "a copy of a new dump", within_s=240, tolerate=NODE_ERRORS)
         cluster.kill_node(first)
         wait_until(lambda: "(dead)" in manor("volumes", status=None), "its death", within_s=180, tolerate=NODE_ERRORS)
-        manor("backup", "restore", "shop", "--node", third if copy == second else second)
+        manor("backup", "restore", "shop", "--yes", "--node", third if copy == second else second)
         assert query("select n from t") == "3"  # the stored dump is the newer one
         [off_site] = json.loads(manor("backup", "list", "shop", "--json"))
         manor("backup", "restore", "shop", "--snapshot", off_site["id"])

@@ -402,5 +402,5 @@ def test_a_new_project_gets_edge_nodes_and_backups_and_outlives_a_node(user, tmp
         tolerate=NODE_ERRORS,
     )
     manor("volumes", "save", "pages", "backup.tar", "--last-backup")
-    manor("volumes", "load", "pages", "backup.tar", "--node", other)
+    manor("volumes", "load", "pages", "backup.tar", "--node", other, "--yes")
     serves(edge, "http://any:8001/log", "started\n" * 2)

@@ -250,16 +250,18 @@ def test_one_question_asks_whether_an_unreachable_node_is_off(tmp_path, answer, 
     with pytest.raises(ManorError, match="not confirmed"):
         confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False, asks_anyway=asks_anyway)
     (warning,) = nodes.said
-    assert warning.startswith("warning: cannot reach old") and cause in warning
+    assert "cannot reach old" in warning and cause in warning
     assert "Go on only if old is switched off" in capsys.readouterr().err
     confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False, asks_anyway=asks_anyway)
 
 
-@pytest.mark.parametrize("is_confirmed", [True, False])
-def test_a_script_is_warned_of_an_unreachable_node(tmp_path, is_confirmed):
-    nodes = Nodes(tmp_path, "silent")
-    confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=is_confirmed)
-    assert nodes.said[-1].startswith("warning: cannot reach old over SSH")
+@pytest.mark.parametrize("ssh", ["silent", "no login"])
+def test_a_script_must_confirm_that_an_unreachable_node_is_off(tmp_path, ssh):
+    nodes = Nodes(tmp_path, ssh)
+    with pytest.raises(ManorError, match="nothing was changed; make sure that old is switched off, and confirm"):
+        confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=False, asks_anyway=False)
+    confirm_and_fence(nodes, {KEY: "new"}, is_confirmed=True)
+    assert "cannot reach old" in nodes.said[-1]
 
 
 @pytest.mark.parametrize(("ssh", "cause"), [("older release", "`manor setup`"), ("cannot write", "Not a directory")])

@@ -6,11 +6,15 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.config.errors import ManorError
+from manor.backup.protocol import Response
+from manor.cli.data import volumes as volumes_command
+from manor.cli.data.backup_list import list_backups
+from manor.config.errors import ManorError, NotFound
 from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.responses import LastBackup
 from manor.volume_operations import remove
+from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.last_backup import back_up_last_writes
 from manor.volume_operations.lookup import fetch_inventory
 from manor.volumes.disk.volume import Volume
@@ -63,7 +67,7 @@ class ReportingNodes(Nodes):
         return remove.plan_removal(fetch_inventory(self), remove.RemoveRequest(name=KEY, node=node))
 
     def remove(self, node=None):
-        remove.run_removals(self, [self.plan(node)], print, is_forced=True)
+        remove.run_removals(self, [self.plan(node)], print, backup_may_fail=True)
 
 
 @pytest.fixture
@@ -81,14 +85,14 @@ def nodes(tmp_path, monkeypatch):
         ([404], [], ""),
     ],
 )
-def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, responses, features, cause):
+def test_only_an_option_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, responses, features, cause):
     nodes.last_backups = itertools.cycle(responses)
     nodes.features["n1"] = features
     nodes.remove_site()
     problem = f"the last writes to {KEY} could not be backed up: {cause}"
     if cause:
         with pytest.raises(ManorError, match=problem):
-            remove.run_removals(nodes, [nodes.plan()], print, is_forced=False)
+            remove.run_removals(nodes, [nodes.plan()], print, backup_may_fail=False)
         assert nodes.data("n1").exists() and KEY in nodes.pins()
     nodes.remove()
     assert not nodes.data("n1").exists()
@@ -97,12 +101,33 @@ def test_only_yes_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, 
     assert len(set(nodes.attempts)) == (2 if cause else 1)
 
 
-def test_a_released_program_still_deletes_a_volume_whose_last_backup_fails(nodes):
-    nodes.last_backups = iter([LastBackup(error="the repository is unreachable")])
+def test_yes_does_not_waive_a_failed_last_backup(nodes, monkeypatch):
+    nodes.last_backups = itertools.repeat(LastBackup(error="the repository is unreachable"))
     nodes.remove_site()
-    with pytest.deprecated_call():
-        remove.run_removal(nodes, nodes.plan(), print)
-    assert nodes.attempts and not nodes.data("n1").exists()
+    monkeypatch.setattr(volumes_command, "inspect_removal", lambda *_: [])
+    options = SimpleNamespace(name=KEY, node=None, yes=True, allow_failed_backup=False)
+    with pytest.raises(ManorError, match=r"no volume was deleted, .* give them up with --allow-failed-backup"):
+        volumes_command.Volumes(nodes).remove(options)
+    assert nodes.data("n1").exists()
+    options.allow_failed_backup = True
+    volumes_command.Volumes(nodes).remove(options)
+    assert not nodes.data("n1").exists()
+
+
+@pytest.mark.parametrize("json", [False, True])
+def test_listing_the_volumes_or_backups_of_an_unknown_name_fails(nodes, monkeypatch, capsys, json):
+    monkeypatch.setattr(BackupNodes, "list_all", lambda *_, **__: Response(id="cluster"))
+    with pytest.raises(NotFound, match="the project `nope` is not deployed"):
+        volumes_command.Volumes(nodes).show(SimpleNamespace(json=json), "nope")
+    project = SimpleNamespace(compose_name=None)
+    for name in ("nope", "site/nope"):
+        options = SimpleNamespace(name=name, json=json, stored=False)
+        with pytest.raises(NotFound, match=f"`{name}`"):
+            list_backups(SimpleNamespace(options=options, project=project), BackupNodes(nodes))
+    assert "[]" not in capsys.readouterr().out
+    nodes.remove_site()
+    volumes_command.Volumes(nodes).show(SimpleNamespace(json=json), "site")
+    assert KEY in capsys.readouterr().out
 
 
 def test_files_get_their_last_backup_after_the_databases_whose_rows_name_them():
@@ -117,7 +142,7 @@ def test_files_get_their_last_backup_after_the_databases_whose_rows_name_them():
         return SimpleNamespace(name=name, node="n1", spans=spans, off_site=SimpleNamespace(has_database=has_database))
 
     volumes = [volume("uploads"), volume("postgres", is_wal=True), volume("mariadb", has_database=True)]
-    back_up_last_writes(SimpleNamespace(agent=SimpleNamespace(send=send)), volumes, is_forced=False)
+    back_up_last_writes(SimpleNamespace(agent=SimpleNamespace(send=send)), volumes, may_fail=False)
     assert asked == ["postgres", "mariadb", "uploads"]
 
 

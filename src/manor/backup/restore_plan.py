@@ -47,6 +47,11 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
     live_nodes = facts.inventory.live_nodes
     if request.node is not None and request.node not in live_nodes:
         raise ManorError(f"`{request.node}` is not a live node; choose one of {', '.join(sorted(live_nodes))}")
+    if request.at is not None and request.at < END_OF_TIME_MS and is_future(request.at, facts.now):
+        raise ManorError(
+            f"{format_time(request.at)} is in the future; a time without an offset is in this computer's time zone,"
+            " a day means its end, and `--at now` restores the latest state"
+        )
     request, facts = _with_present_names(request, with_continuous_backups(request, facts))
     snapshots = _matching_snapshots(request, facts)
     sources = {snapshot.volume for snapshot in snapshots}
@@ -55,11 +60,6 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
         targets = [key for key in facts.pins if is_selected(key, request.target_of(request.name))]
         sources |= {f"{project}/{key.partition('/')[2]}" for key in targets}
     plan = RestorePlan()
-    if request.at is not None and request.at < END_OF_TIME_MS and is_future(request.at, facts.now):
-        plan.warnings.append(
-            f"{format_time(request.at)} is in the future, so this restores the latest state, with any mistake in it;"
-            " a time without an offset is in this computer's time zone"
-        )
     chosen: dict[str, BackupSnapshot | None] = {}
     for source in _in_scope(sorted(sources), request, facts, plan):
         backups = facts.backups_of(source, snapshots)

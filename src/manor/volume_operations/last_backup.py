@@ -17,15 +17,15 @@ from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 
 
-def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, is_forced: bool) -> None:
-    """Wait for each volume's last backup. Raises ManorError if one fails, or only warns if `is_forced`."""
+def back_up_last_writes(access: VolumeAccess, volumes: Sequence[VolumeInfo], *, may_fail: bool) -> None:
+    """Wait for each volume's last backup. Raises ManorError if one fails, unless it `may_fail`."""
     for volume in sorted(volumes, key=_has_database, reverse=True):  # a restore warns if files are older than rows
         try:
             _back_up(access, volume)
         except ManorError as error:
             problem = f"the last writes to {volume.name} could not be backed up: {error}"
-            if not is_forced:
-                remedy = "try again, or add --yes to give them up"
+            if not may_fail:
+                remedy = "try again, or give them up with --allow-failed-backup"
                 raise ManorError(f"no volume was deleted, because {problem}; {remedy}") from error
             access.warn(problem)
 

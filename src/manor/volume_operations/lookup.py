@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
+from manor.backup.choice.facts import is_selected
 from manor.config.errors import ManorError, NotFound
 from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
@@ -30,6 +31,16 @@ def find_volume(inventory: Inventory, name: str) -> VolumeInfo:
             remedy = f"{name_nodes(inventory.unreported, 'does', 'do')} not respond, and may have others"
         raise NotFound(f"unknown volume `{name}`; there are: {known}; {remedy}")
     return found[0]
+
+
+def require_known(access: VolumeAccess, inventory: Inventory, name: str) -> None:
+    """Raise NotFound unless a name is that of a volume, of a project that has volumes, or of a deployed project."""
+    if any(is_selected(key, name) for key in (*inventory.volumes, *inventory.unwritten)):
+        return
+    if "/" in name:
+        raise NotFound(f"unknown volume `{name}`; `manor volumes` lists those that exist")
+    if not any(name in (key, role.sandbox) and role.version for key, role in access.schedule().roles.items()):
+        raise NotFound(f"the project `{name}` is not deployed, and has no volumes; `manor status` lists the projects")
 
 
 def require_report(inventory: Inventory, node: str) -> None:

@@ -62,7 +62,8 @@ def check_copies_lost(
         if is_member:
             yield Finding(Severity.NOTICE, evidence.obstacle)
         else:
-            yield Finding(Severity.WARNING, f"{evidence.obstacle}; {risk}")
+            remedy = f"make sure that {node} is switched off, and confirm that with --yes"
+            yield Finding(Severity.HAZARD, f"{evidence.obstacle}; {risk}", remedy=remedy)
         return
     for key, target in sorted(targets.items()):
         found = _describe_copy(evidence, key)

@@ -129,18 +129,18 @@ def check_removal(access: VolumeAccess, plan: RemovalPlan) -> VolumeRemoval:
 
 
 def run_removals(
-    access: VolumeAccess, plans: Sequence[RemovalPlan], report: Callable[[str], None], *, is_forced: bool
+    access: VolumeAccess, plans: Sequence[RemovalPlan], report: Callable[[str], None], *, backup_may_fail: bool
 ) -> None:
     """Complete the volumes' continuous backups, delete the copies, and wait until no node lists them.
 
-    Raises ManorError. If a backup fails, nothing is deleted, unless `is_forced`.
+    Raises ManorError. If a backup fails, nothing is deleted, unless `backup_may_fail`.
     """
     inventory = fetch_inventory(access)
     for plan in plans:
         _require_current(access, plan, inventory)
     removals = [check_removal(access, plan) for plan in plans]
     live = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.live_hosts]
-    back_up_last_writes(access, [volume for volume in live if not volume.lost], is_forced=is_forced)
+    back_up_last_writes(access, [volume for volume in live if not volume.lost], may_fail=backup_may_fail)
     for plan, removal in zip(plans, removals, strict=True):
         _require_current(access, plan, fetch_inventory(access))  # a backup can take hours
         _delete_copies(access, plan, removal, report)

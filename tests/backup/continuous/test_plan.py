@@ -395,10 +395,10 @@ def test_the_moment_before_a_release_and_the_release_of_a_moment():
     assert restored_releases(plan(later, at=8 * HOUR), later) == {DATA: "v1"}
 
 
-def test_a_moment_in_the_future_is_named():
+def test_a_moment_in_the_future_is_refused():
     cluster = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20), now=20 * HOUR)
-    [warning] = plan(cluster, at=22 * HOUR).warnings
-    assert warning.startswith("1970-01-01T22:00:00Z is in the future")
+    with pytest.raises(ManorError, match="1970-01-01T22:00:00Z is in the future"):
+        plan(cluster, at=22 * HOUR)
     assert plan(cluster, at=parse_time("now")).warnings == []
 
 

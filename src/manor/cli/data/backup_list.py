@@ -25,6 +25,7 @@ from manor.config.errors import ManorError
 from manor.http.agent_clock import cluster_time
 from manor.model.backup_status import VolumeBackupStatus
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.lookup import require_known
 from manor.volume_operations.release_times import fetch_periods
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import format_size
@@ -64,6 +65,9 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
     name = backed_up_name(context, nodes, stored_only=options.stored) if options.name else selected_name(context, pins)
     listing = nodes.list_all(name, stored_only=options.stored)
     saved = {key: pin.saved for key, pin in pins.items() if pin.saved and is_selected(key, name) and not options.stored}
+    spans = [span for span in moments.spans(listing.continuous) if is_selected(span.volume, name)]
+    if name is not None and not (listing.snapshots or spans):
+        require_known(nodes.transfer, nodes.inventory(), name)
     if not (listing.id or listing.snapshots or saved or options.stored):
         raise ManorError(NOT_ENABLED)
     statuses = _fetch_statuses(context, nodes, name)
@@ -88,7 +92,6 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
         rows.append(
             [key, format_time(file.ts), "saved", "-", THIS_CLUSTER, format_size(file.size), file.place, "-", ""]
         )
-    spans = [span for span in moments.spans(listing.continuous) if is_selected(span.volume, name)]
     if options.all:
         documents += [span_document(span, listing.place) for span in spans]
     context.print_listing(documents, _HEADER, rows)

@@ -27,9 +27,6 @@ def confirm_and_fence(
 ) -> None:
     """Raise ManorError unless each volume's old node has stopped using it, or the operator says that it is off.
 
-    Released scripts recover from a dead node without `--yes`, so they only get a warning of a node that is silent.
-    They need it to give up a copy on a node that responds.
-
     Args:
         targets: the next node of each volume.
         asks_anyway: the command needs a confirmation even if no node is in doubt.
@@ -49,7 +46,7 @@ def confirm_and_fence(
         findings += check_copies_lost(found, lost[node], is_member=node in inventory.live_nodes, source=source)
     contradiction = report_findings(findings, access.say)
     silent = [node for node in lost if not evidence[node].is_running and node not in inventory.live_nodes]
-    if not is_confirmed and (silent or contradiction or asks_anyway):
+    if not is_confirmed and (contradiction or asks_anyway):
         confirm(" ".join(map(_condition, silent)), refusal=contradiction or refusal)
     fences = plan_fences(fetch_inventory(access), targets)  # a node may have returned during the question
     for node, generations in fences.items():
@@ -58,7 +55,7 @@ def confirm_and_fence(
         unfenced = try_fence(access, node, generations, has_responded=node in evidence)
         if unfenced is not None and not is_confirmed:
             remedy = f"no volume was changed; switch {node} off and repeat this, or accept the loss with --yes"
-            confirm(_condition(node), refusal=remedy if unfenced.is_running else None)
+            confirm(_condition(node), refusal=remedy)
 
 
 def _lost_copies(inventory: Inventory, targets: Mapping[str, str]) -> dict[str, dict[str, str]]:

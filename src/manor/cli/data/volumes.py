@@ -12,6 +12,7 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.data.fencing import confirm_and_fence
+from manor.cli.data.removal_options import add_last_backup_option
 from manor.cli.listing import print_rows, warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
 from manor.client import changes
@@ -32,6 +33,7 @@ from manor.volume_operations.lookup import (
     last_operations,
     live_node,
     measure_volumes,
+    require_known,
     require_report,
 )
 from manor.volume_operations.move import MoveRequest, move_volume
@@ -67,6 +69,8 @@ class Volumes:
         return sorted(self._inventory.volumes)
 
     def show(self, options: argparse.Namespace, project: str | None = None) -> None:
+        if project is not None:
+            require_known(self._access, self._inventory, project)
         volumes = measure_volumes(self._access, self._inventory, project)
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
@@ -200,7 +204,7 @@ class Volumes:
         if not options.yes:
             effect = f"This will delete {plan.subject} on {', '.join(plan.hosts)} for good."
             confirm(effect, refusal="this deletes data for good; confirm it with --yes", to_type=plan.volume.name)
-        run_removals(self._access, [plan], print, is_forced=options.yes)
+        run_removals(self._access, [plan], print, backup_may_fail=options.allow_failed_backup)
 
     def check_removal(self, name: str, node: str | None = None) -> VolumeRemoval:
         """Raise ManorError unless this user may delete the volume, or its copy on one node."""
@@ -273,6 +277,7 @@ def _promote_arguments(parser: Parser) -> None:
 def _remove_arguments(parser: Parser) -> None:
     _name_argument(parser)
     parser.add_argument("--node", help="delete only the copy on this node")
+    add_last_backup_option(parser)
     parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from manor.cli.confirmation import confirm
+from manor.cli.data.removal_options import add_last_backup_option
 from manor.cli.develop.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
@@ -49,6 +50,7 @@ def _down_arguments(parser: Parser) -> None:
     add("names", nargs="*", help=argparse.SUPPRESS)
     add("-v", "--volumes", action="store_true", help="also delete its volumes, except `external` ones, for good")
     add("-y", "--yes", action="store_true", help="do not ask for confirmation; a script needs this")
+    add_last_backup_option(parser)
     add("--dry-run", action="store_true", help="only list what would be stopped and deleted")
     add_local_option(parser)
 
@@ -94,7 +96,7 @@ def _down(context: Context) -> None:
             for plan in _plan_removals(access, doomed):
                 check_removal(access, plan)
             remove_project(context.agent, project, keeps_volumes=not options.volumes, is_running=context.is_running)
-        run_removals(access, _plan_removals(access, doomed), print, is_forced=options.yes)
+        run_removals(access, _plan_removals(access, doomed), print, backup_may_fail=options.allow_failed_backup)
 
 
 def _down_locally(context: Context, run: BackgroundRun) -> None:
