@@ -78,15 +78,17 @@ class Client:
     """Writes to one volume with a `Database` or `Uploads` connection.
 
     Attributes:
+        failures: the errors that have ended or prevented a connection.
         losses: how the live volume differed from the ledger, whenever it did after a reconnect.
     """
 
     def __init__(self, protocol, address, rng):
         self.ledger = Ledger()
+        self.failures = []
         self.losses = []
         self.acknowledged_sent_at = 0  # when the last acknowledged operation was sent
         self._protocol, self._address, self._rng = protocol, address, rng
-        self._socket = self._connection = self._last_error = None
+        self._socket = self._connection = None
         self._lock = threading.RLock()
         self._may_reconnect = True
 
@@ -104,7 +106,7 @@ class Client:
         since = now_ms()
 
         def describe():
-            return f"a write to port {self._protocol.port}, after {self._last_error!r}"
+            return f"a write to port {self._protocol.port}, after {self.failures[-1:]}"
 
         wait_until(lambda: self.acknowledged_sent_at > since, describe, _WITHIN_S)
 
@@ -162,7 +164,7 @@ class Client:
                 self._connection = self._protocol(self._socket)
             yield self._connection
         except OSError as error:
-            self._last_error = error
+            self.failures.append(error)
             self._close()
             raise
 

@@ -14,6 +14,7 @@ from manor.volumes.replaced import replaced_contents
 from tests.backup.test_cluster import sftp_repository
 from tests.compose.deployment import Deployer
 from tests.compose.stand_in_images import files_layer, write_postgres
+from tests.demo.machines import machines
 from tests.demo.snapshot import installed_machines
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.restores.cheap_key import cheapen_key
@@ -57,16 +58,20 @@ systemctl reload ssh
 
 
 @contextlib.contextmanager
-def open_site(directory, node_count, seed):
-    """Yield the site once its clients write. The commands and their output are in `directory/commands.log`."""
+def open_site(directory, node_count, seed, program=None):
+    """Yield the site once its clients write. The commands and their output are in `directory/commands.log`.
+
+    `program` is another release's `manor`, which then sets the site up.
+    """
     project = directory / "shop"
     receiver = files_layer(unpacked_packages(), "usr/lib/postgresql/*/bin/pg_receivewal")
     write_postgres(project / "images/postgres", receiver)
     write_layout(project / "images/busybox", [busybox_layer()], Env=["PATH=/bin"])
     (project / "compose.yaml").write_text(_COMPOSE)
     done = threading.Event()
-    with installed_machines(node_count) as cluster, ThreadPoolExecutor() as pool:
+    with (machines if program else installed_machines)(node_count) as cluster, ThreadPoolExecutor() as pool:
         site = Site(cluster, project, seed)
+        site.use(program or Deployer.program)
         try:
             site.manor("setup", *cluster.names)
             site.manor("deploy")
@@ -100,6 +105,10 @@ class Site:
         self.database = Client(Database, address, random.Random(f"{seed} database"))
         self.uploads = Client(Uploads, address, random.Random(f"{seed} uploads"))
         self.clients = self.database, self.uploads
+
+    def use(self, program):
+        """Run all further commands with this `manor`."""
+        self._user.program = program
 
     def run(self, *words, on_line=lambda line: None):
         """Run a manor command, and return its exit status and all of its output."""

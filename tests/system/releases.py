@@ -17,7 +17,8 @@ THIRD = "abaa6b83"
 FOURTH = "a6bd35c7"
 FIFTH = "54c90977"
 SIXTH = "a98046b6"
-LAST = "8edf0a91"
+SEVENTH = "8edf0a91"
+LAST = "912035ad"
 
 _CACHE = Path("/var/cache/manor-tests/releases")
 _CHECK_OUT = """

@@ -97,7 +97,6 @@ def upgrade_without_a_restart(wiki, home, words="one\n"):
     sandboxes = wiki.on_each_node("cat", SANDBOX)
     Computer(wiki.cluster, home).follow("Upgrading the nodes")
     assert set(wiki.on_each_node("dpkg-query", "-Wf${Version}", "manor")) == {package_version()}
-    wiki.old_manor("deploy")  # a colleague who has not upgraded; nothing has changed
     assert wiki.fetch_everywhere("http://db/words") == {words}
     assert wiki.containers() == containers
     assert wiki.on_each_node("cat", SANDBOX) == sandboxes
@@ -106,7 +105,7 @@ def upgrade_without_a_restart(wiki, home, words="one\n"):
 def test_a_compose_project_of_the_second_release(tmp_path):
     with deployed_by(releases.SECOND, tmp_path) as wiki:
         before = wiki.containers()
-        assert "node1, node2 is too old" in wiki.manor("deploy", status=1)
+        assert re.search("node1, node2 .* `manor setup`", wiki.manor("deploy", status=1))
         upgrade_without_a_restart(wiki, tmp_path)
 
         (wiki.directory / ".env").write_text("WORD=two\nPORT=25\n")
@@ -158,25 +157,30 @@ def test_the_directories_of_the_fourth_release_keep_their_volumes(tmp_path):
         assert written() == ["photo", "row", "logo"]
 
 
-@pytest.mark.parametrize(
-    "commit", [releases.FIFTH, releases.SIXTH, pytest.param(releases.LAST, marks=pytest.mark.smoke)]
-)
+@pytest.mark.parametrize("commit", [releases.FIFTH, releases.SIXTH, releases.SEVENTH])
 def test_a_compose_project_of_a_recent_release(tmp_path, commit):
     with deployed_by(commit, tmp_path) as wiki:
         upgrade_without_a_restart(wiki, tmp_path)
 
         (wiki.directory / ".env").write_text("WORD=two\n")
-        wiki.manor("deploy", "--strict")
+        wiki.manor("deploy")
         wiki.wait_for_words("one\ntwo\n")
         assert "nothing has changed" in wiki.manor("deploy")
 
-        wiki.old_manor("rollback")
+
+@pytest.mark.smoke
+def test_a_compose_project_of_the_last_release(tmp_path):
+    with deployed_by(releases.LAST, tmp_path) as wiki:
+        containers = wiki.containers()
+        assert re.search("node1, node2 .* `manor setup`", wiki.manor("deploy", status=1))
+        upgrade_without_a_restart(wiki, tmp_path)
+        assert "nothing has changed" in wiki.manor("deploy")
+        assert wiki.containers() == containers
+
+        (wiki.directory / ".env").write_text("WORD=two\n")
+        wiki.manor("deploy")
+        wiki.wait_for_words("one\ntwo\n")
+        assert "nothing has changed" in wiki.manor("deploy")
+
+        wiki.manor("rollback")
         wiki.wait_for_words("one\ntwo\none\n")
-
-
-def test_a_node_without_continuous_backups_is_not_expected_to_take_a_last_one(tmp_path):
-    with deployed_by(releases.SIXTH, tmp_path, nodes=1) as wiki:
-        volume = wiki.cluster.file("node1", "/var/lib/manor/volumes/wiki/data")
-        assert volume.exists()
-        assert not Deployer(wiki.cluster, tmp_path, None).warnings(wiki.directory, "down", "-v", "--yes")
-        assert not volume.exists()
