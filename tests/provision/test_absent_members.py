@@ -1,7 +1,5 @@
 """Setup while members are down, and machines that come back after they were forgotten."""
 
-from types import SimpleNamespace
-
 import pytest
 from msgspec.structs import replace
 
@@ -55,10 +53,10 @@ def test_a_member_gets_the_token_that_it_missed_before_its_upgrade(machines, com
     shared = []
     monkeypatch.setattr(machines, "share_tokens", lambda _, record: shared.append(live_tokens(record)), raising=False)
     run = _Setup(cluster, planning.SetupOptions(), LinesDisplay(), machines)
-    run.record, run.facts = run.survey.record, [SimpleNamespace(login="b", package="1")]
-    run.packages = {"b": SimpleNamespace(version="2")}
-    run._choose_tokens()
-    assert shared == ([live_tokens(record)] if was_down else [])
+    run.record, run.facts = run.survey.record, []
+    monkeypatch.setattr("manor.provision.setup.upgrade_in_turn", lambda *_: shared.append("upgrade"))
+    run._upgrade(cluster, {})
+    assert shared == ([live_tokens(record), "upgrade"] if was_down else ["upgrade"])
 
 
 def test_a_running_member_is_not_left_out(machines, computer, monkeypatch):

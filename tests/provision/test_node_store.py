@@ -165,16 +165,6 @@ def test_only_entries_added_by_hand_are_taken_from_the_saved_tokens(stores, tmp_
     assert [entry.name for entry in local_copy.saved_tokens(cluster)] == ["extra"]
 
 
-def test_an_older_release_gets_no_token_that_it_cannot_read(stores, tmp_path):
-    store, laptop = stores["a"], Cluster("shop", tmp_path / "laptop", ClusterFile())
-    store.install(with_tokens(store.read_record(), parse_tokens(make_token("ann", "admin")[1].encode(), "entry")))
-    local_copy.save_credentials(laptop, store.read_record(), {})
-    assert local_copy.unsaved_tokens(laptop, store.read_record()) == []
-    assert store.prepare_downgrade() == ["ci"]
-    for file in (store.path(TOKENS), laptop.directory / "tokens.yaml"):
-        assert [entry.name for entry in parse_tokens(file.read_bytes(), "file")] == ["ann"]
-
-
 def test_a_returning_machine_keeps_only_its_keys_for_secrets(stores):
     member, returning = stores["a"], stores["b"]
     own = with_tokens(returning.read_record(), parse_tokens(make_token("bob", "admin")[1].encode(), "entry"))

@@ -141,18 +141,6 @@ def test_saved_tokens_are_kept_for_setup_only_if_they_were_added_by_hand(tmp_pat
     assert [entry.name for entry in local_copy.saved_tokens(cluster)] == ([] if is_from_older_release else ["bob"])
 
 
-def test_commands_that_change_the_record_name_a_downgraded_node(tmp_path, monkeypatch):
-    machines = Machines("a", "b")
-    computer = Computer(machines)
-    computer.setup("a", "b")
-    machines.states["a"] = replace(machines.states["a"], is_downgraded=True)
-    with pytest.raises(SetupFailed, match="a: set up by an older release of manor; run `manor setup`"):
-        computer.rotate()
-    monkeypatch.setattr(members, "SshNodes", lambda *_: machines)
-    with pytest.raises(SetupFailed, match="a: downgraded, and cannot record this; run `manor setup`"):
-        members.record_removal(Cluster("test", tmp_path, computer.file), "b")
-
-
 def test_a_second_token_of_a_name_warns_that_the_first_stays_valid(monkeypatch):
     machines = Machines("a")
     Computer(machines).setup("a")

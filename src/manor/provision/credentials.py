@@ -38,7 +38,7 @@ def revoke_tokens(record: Record, name: str) -> Record:
 def require_current_release(survey: Survey, remedy: str = "manor setup") -> Record:
     """Return the record, if all reachable members can store one."""
     record = survey.require_record()
-    if old := [name for name, state in survey.configured.items() if not state.stores_record]:
+    if old := [name for name, state in survey.configured.items() if state.record is None]:
         raise SetupFailed(f"{', '.join(old)}: set up by an older release of manor; run `{remedy}` first")
     return record
 

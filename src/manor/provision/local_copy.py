@@ -19,7 +19,7 @@ from manor.provision.record import (
     cluster_key_file,
     live_tokens,
     parse_tokens,
-    tokens_file_for_older_releases,
+    tokens_file,
     with_tokens,
 )
 from manor.provision.ssh_nodes import this_user
@@ -42,8 +42,8 @@ def update_members(cluster: Cluster, survey: Survey) -> None:
 
 
 def save_credentials(cluster: Cluster, record: Record, sandboxes: Mapping[str, str]) -> None:
-    """Copy keys and token hashes. Only nodes of an older release are sent this tokens.yaml."""
-    _write(cluster.directory / "tokens.yaml", tokens_file_for_older_releases(live_tokens(record)))
+    """Copy keys and token hashes."""
+    _write(cluster.directory / "tokens.yaml", tokens_file(record))
     save_keys(cluster, record, sandboxes)
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from manor.provision.clusters import Cluster, Host
-from manor.provision.errors import SetupFailed
 from manor.provision.local_copy import sandboxes_of, save_credentials, save_keys, update_members
 from manor.provision.record import without_member
 from manor.provision.ssh_nodes import SshNodes
@@ -40,12 +39,7 @@ def record_removal(cluster: Cluster, name: str, leaving: Collection[str] = ()) -
     try:
         nodes = SshNodes(cluster, _named(hosts, {name, *leaving}))
         survey = survey_cluster(nodes, cluster.file)
-        others = {other: state for other, state in survey.reached.items() if other != name}
-        survey.reached = {other: state for other, state in others.items() if state.stores_record}
-        if old := [other for other, state in others.items() if state.record is not None and not survey.reached]:
-            raise SetupFailed(
-                f"{', '.join(old)}: downgraded, and cannot record this; run `manor setup`, then repeat it"
-            )
+        survey.reached = {other: state for other, state in survey.reached.items() if other != name and state.record}
         if cluster.file.hosts and (cluster.file.id is not None or survey.reached):
             publish(nodes, survey, without_member(survey.require_record(), name))
     except BaseException:

@@ -59,7 +59,6 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     daemon_options: str = ""  # /etc/default/cantal
     wireguard: str = ""  # manor0.conf without the private key
     has_etc: bool = False  # an administrator has installed a scheduler or sandboxes
-    is_downgraded: bool = False  # it has a record, but its package is too old to change that
     has_fixed_roles: bool = False  # verwalter.yaml does not mention `roles-from-releases`
 
     @property
@@ -70,10 +69,6 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def is_renamed(self) -> bool:
         return self.hostname not in ("", self.name)
-
-    @property
-    def stores_record(self) -> bool:
-        return self.record is not None and not self.is_downgraded
 
     @property
     def is_new(self) -> bool:

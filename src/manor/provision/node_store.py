@@ -2,7 +2,6 @@
 
 python -m manor.provision.node_store install    merge the record on standard input
 python -m manor.provision.node_store node-key   print the node's public key, creating it if necessary
-python -m manor.provision.node_store downgrade  disable the tokens that a release without records cannot read
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from manor.provision.node_state import (
     parse_files,
     parse_record,
 )
-from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file, tokens_file_for_older_releases
+from manor.provision.record import Record, cluster_key_file, live_tokens, tokens_file
 from manor.provision.sealed_record import RemovalNotice, public_node_key, seal_record
 from manor.trust.keys import RECEIVERS_FILE, REMOVED_FILE, SEALED_RECORD_FILE, ClusterKeys
 from manor.trust.node_name import node_name
@@ -176,14 +175,6 @@ class NodeStore:
                 self._reload(())
             return changed
 
-    def prepare_downgrade(self) -> list[str]:
-        """Disable the tokens that would keep an older release's daemons from starting, and return their names."""
-        with self._locked():
-            tokens = self.read().tokens or ()
-            if names := sorted({entry.name for entry in tokens if entry.limit_reads}):
-                self._write(TOKENS, tokens_file_for_older_releases(tokens).encode(), owner="verwalter")
-            return names
-
     def _write_secret_keys(self, record: Record, state: NodeState, paths: set[str]) -> list[str]:
         changed = []
         for path in sorted(paths & record.secret_keys.keys()):
@@ -264,9 +255,6 @@ def main(argv: Sequence[str]) -> str | None:
     try:
         if list(argv) == ["node-key"]:
             print(public_node_key(store.node_key()))
-        elif list(argv) == ["downgrade"]:
-            for name in store.prepare_downgrade():
-                print(f"manor: disabled the token {name}, because the older release cannot limit it to a project")
         else:
             install_on_member(msgspec.json.decode(sys.stdin.buffer.read(), type=Record))
     except (ManorError, OSError, msgspec.MsgspecError) as error:

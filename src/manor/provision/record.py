@@ -207,12 +207,6 @@ def tokens_file(record: Record) -> str:
     return TOKENS_HEADER + "".join(f"- {entry}\n" for entry in entries)
 
 
-def tokens_file_for_older_releases(entries: Iterable[TokenEntry]) -> str:
-    """Comment out tokens with `limit-reads`: an older release would reject the file, or else let them read all logs."""
-    lines = sorted(f"{'# ' if entry.limit_reads else ''}- {_encode_entry(entry)}\n" for entry in entries)
-    return TOKENS_HEADER + "".join(lines)
-
-
 def cluster_key_file(record: Record) -> str:
     return "".join(f"{secret}\n" for secret in live_keys(record.cluster_keys))
 

@@ -24,7 +24,7 @@ from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
-from manor.provision.record import Record, live_tokens, tokens_file_for_older_releases
+from manor.provision.record import Record
 from manor.provision.remote import NodeTooOld, RemoteFailed, connection_errors
 from manor.provision.survey import Survey
 from manor.shell import shell_script
@@ -86,17 +86,8 @@ class SshNodes:
         return {login: error for login, error in zip(logins, in_parallel(write, logins), strict=True) if error}
 
     def share_tokens(self, survey: Survey, record: Record) -> None:
-        """Give the record's tokens to the members, whichever release they have. Raises SetupFailed."""
-
-        def share(name: str) -> None:
-            state, remote = survey.reached[name], self._cluster.remote(survey.logins[name])
-            if state.stores_record:
-                _INSTALL_RECORD(remote, record)
-            elif state.tokens is not None:
-                content = tokens_file_for_older_releases(live_tokens(record)).encode()
-                remote.run(shell_script("write_tokens"), str(len(content)), data=content)
-
-        in_parallel(share, survey.configured)
+        """Give the record's tokens to the members. Raises SetupFailed."""
+        in_parallel(lambda name: _INSTALL_RECORD(self._cluster.remote(survey.logins[name]), record), survey.configured)
 
     def create_node_key(self, login: str) -> str:
         """Return the node's public key, or nothing if its package is too old to have one."""
@@ -181,6 +172,5 @@ def parse_state(output: str) -> NodeState:
         daemon_options=text("/etc/default/cantal"),
         wireguard=text("wireguard"),
         has_etc=bool(text("etc")),
-        is_downgraded=not text("node_store"),
         has_fixed_roles=not text("roles_from_releases"),
     )

@@ -1,7 +1,6 @@
 #!/bin/sh -eu
 # Prints a name and a value in base64 on each line. A shell script, because manor may be missing or of any release.
 # $1: cantal's port.
-. ./features.sh
 . ./node_name.sh
 put() { printf '%s %s\n' "$1" "$(base64 -w0)"; }
 sandboxes="/etc/lithos/sandboxes/*.yaml /etc/lithos/default-sandbox.yaml"
@@ -21,7 +20,6 @@ cat /etc/machine-id 2>/dev/null | put machine_id
 ip -o address show 2>/dev/null | awk '{ sub("/.*", "", $4); print $4 }' | put addresses
 grep -sv PrivateKey /etc/wireguard/manor0.conf | put wireguard
 find /etc/verwalter/scheduler /etc/lithos/sandboxes -type f -print -quit 2>/dev/null | put etc
-! has_feature record || echo yes | put node_store
 grep -s '^[^#]*roles[-_]from[-_]releases' /etc/verwalter/verwalter.yaml | put roles_from_releases
 [ ! -e /etc/manor/cluster.key ] || /usr/lib/manor/bin/python3 -ISc 'import http.client as h, sys
 c = h.HTTPConnection("127.0.0.1", int(sys.argv[1]), timeout=20)
