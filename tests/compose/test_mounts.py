@@ -377,7 +377,7 @@ def test_a_local_run_adds_mount_points_to_a_read_only_volume_unless_it_awaits_a_
     assert found == ({"index.php", "pub", "pub/static", "media"} if is_filled else set())
 
 
-@pytest.mark.parametrize(("on_disk", "mode"), [(0o755, 0o555), (0o700, 0o555), (0o644, 0o444)])
+@pytest.mark.parametrize(("on_disk", "mode"), [(0o755, 0o555), (0o644, 0o444)])
 def test_an_encrypted_script_stays_executable(tmp_path, on_disk, mode):
     (tmp_path / "env.sh").write_text("#!/bin/sh\n")
     (tmp_path / "env.sh").chmod(on_disk)

@@ -14,15 +14,19 @@ from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source
 from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
 from manor.compose.mount_notices import setting_for
+from manor.compose.parser.model import Data
 from manor.compose.parser.resolve import shown_path
+from manor.compose.private_modes import find_private
 from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import image_has_files, is_source_tree
 from manor.compose.spec import Mount
 from manor.compose.yaml_output import Tagged, given
+from manor.delivery.names import escape_path
 from manor.delivery.project_section import DATA, FILES
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_SUFFIX, format_tracked
 from manor.model.allowances import Allowances
+from manor.vagga.inputs.file_selection import FileFilter, parse_rules
 from manor.volumes.path_volumes import volume_for
 
 EMPTY_DIRECTORY: Final = "/.manor/empty"
@@ -199,7 +203,7 @@ class Binds:
         copy = {"source": str("/work" / real.relative_to(self._root.resolve()))}
         if os.path.isfile(real):
             inside = posixpath.join(inside, source.path.name)
-            self.steps.append(Tagged("Copy", copy | {"path": inside}))
+            self.steps.append(Tagged("Copy", copy | {"path": inside} | self._private(real)))
         else:
             self.steps += self._copy_directory(source, copy["source"], inside)
         self._copied[source.path] = inside
@@ -216,6 +220,7 @@ class Binds:
         rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *_NO_DESKTOP_FILES]
         rules += [f"!/{glob.escape(path)}" for path in volumes + secrets]
         copy = {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True}
+        copy |= self._private(source.path, parse_rules(tuple(rules), with_defaults=False))
         # Nodes read the files of a writable mount from the image's topmost layer.
         yield Tagged("Copy", copy | {"shared": True} if source.kind is Kind.CONTENT else copy)
         yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
@@ -224,6 +229,13 @@ class Binds:
         tracked = without_desktop_files(tracked_files(source.path)) if source.kind is Kind.SHIPPED else []
         if tracked:
             yield Tagged("Text", {inside + TRACKED_SUFFIX: format_tracked(tracked)})
+
+    def _private(self, path: Path, selection: FileFilter | None = None) -> Data:
+        """Return the option of `!Copy` that keeps private files private."""
+        found = find_private(self._service.project, path, selection).items()
+        return given(
+            {"attributes": {escape_path(os.fsencode(name)).decode(): bytes(one).decode() for name, one in found}}
+        )
 
     def _covered(self, source: Source) -> set[str]:
         """Return the subdirectories that another volume hides wherever this source is mounted, such as node_modules."""

@@ -18,6 +18,7 @@ from manor.compose.network_mode import anchor_volume
 from manor.compose.parser.model import Data, PrivateFile, Project, explain_unreadable
 from manor.compose.parser.resolve import shown_path
 from manor.compose.parser.short_syntax import parse_boolean, parse_bytes
+from manor.compose.private_modes import find_private
 from manor.compose.service import KeyPath, Service
 from manor.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
@@ -194,7 +195,11 @@ class Mounts:
         return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
 
     def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
-        return self._file(path, FileUse(source=name), FileSpec(file=str(file)))
+        project = self._service.project
+        use = FileUse(source=name)
+        if not project.is_replaced(file) and (private := find_private(project, file).get(".")):
+            use = replace(use, mode=private.mode & ~0o222, uid=str(private.uid), gid=str(private.gid))
+        return self._file(path, use, FileSpec(file=str(file)))
 
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
         service = self._service

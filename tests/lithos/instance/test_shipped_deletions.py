@@ -4,6 +4,7 @@ import os
 
 import pytest
 
+from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.lithos.formats.tracked_files import format_tracked
 from manor.lithos.instance.shipped_volumes import _check, _User
 from manor.volumes.disk.volume import Volume, unpack
@@ -13,8 +14,10 @@ from tests.lithos.instance.test_shipped_files import Site, no_flushes, read, wri
 class Node(Site):
     """A node's copy of a Compose project's directory."""
 
-    def deploy(self, files, tracked=()):
+    def deploy(self, files, tracked=(), private=()):
         self.build({f".manor/mounts/0/{path}": content for path, content in files.items()})
+        lines = (f"{mode} {os.getuid()}:{os.getgid()} .manor/mounts/0{path}\n" for mode, path in private)
+        (self.image / ATTRIBUTES_FILE).write_text("".join(lines))
         if tracked:
             (self.image / ".manor/mounts/0.tracked").write_text(format_tracked(tracked))
         record = self.volume.read()
@@ -42,6 +45,20 @@ def copy_of(request, tmp_path):
         return other
 
     return copy
+
+
+def test_private_modes_follow_the_checkout_and_stay_on_a_file_that_it_lacks(node):
+    def modes():
+        return [(node.top / path).stat().st_mode & 0o777 for path in (".", "key", "settings", "index")]
+
+    files = {"key": b"secret", "settings": b"shipped", "index": b"public"}
+    node.deploy(files, private=[(750, ""), (600, "/key")])
+    assert modes() == [0o750, 0o600, 0o644, 0o644]
+    write(node.top, {"settings": b"edited"})
+    node.deploy(files | {"key": b"renewed"}, private=[(600, "/key"), (640, "/settings")])
+    assert modes() == [0o755, 0o600, 0o640, 0o644]
+    node.deploy({"settings": b"shipped", "index": b"public"})
+    assert modes() == [0o755, 0o600, 0o644, 0o644]
 
 
 @pytest.mark.parametrize("tracked", [[], [".htaccess"]], ids=["no git", "git"])

@@ -166,7 +166,7 @@ def test_copied_files_get_the_modes_and_owners_asked_for(tiny: Tiny) -> None:
         steps="""\
         - !Copy { source: /work/src, path: /plain }
         - !Copy { source: /work/src, path: /kept, preserve-permissions: true }
-        - !Copy { source: /work/src, path: /owned, owner-uid: 1, owner-gid: 2 }
+        - !Copy { source: /work/src, path: /owned, owner-uid: 1, owner-gid: 2, attributes: { text: "600 3:4" } }
         - !Copy { source: /work/src/run, path: /deep/name }
         - !Sh 'stat -c "%a %u:%g %n" /plain /plain/* /kept/* /owned/* /deep/name > /seen'
         """
@@ -177,7 +177,7 @@ def test_copied_files_get_the_modes_and_owners_asked_for(tiny: Tiny) -> None:
     root = project.image("tiny")
     assert (root / "seen").read_text().splitlines() == [
         "755 0:0 /plain", "755 0:0 /plain/run", "644 0:0 /plain/text", "700 0:0 /kept/run", "660 0:0 /kept/text",
-        "755 1:2 /owned/run", "644 1:2 /owned/text", "755 0:0 /deep/name",
+        "755 1:2 /owned/run", "600 3:4 /owned/text", "755 0:0 /deep/name",
     ]  # fmt: skip
     assert (root / "plain/run").stat().st_mtime == 1
 

@@ -26,6 +26,7 @@ from typing import Literal
 
 import msgspec
 
+from manor.delivery.attributes import Attributes
 from manor.kernel.file_systems import sync_file_system
 from manor.kernel.files import closing_fd, remove_tree
 from manor.kernel.live_tree import opened_path, walk_tree
@@ -78,11 +79,27 @@ def has_changes(top: int, shipped: Mapping[str, Entry], ignored: Collection[str]
 
 
 def give_to(top: int, paths: Collection[str], owner: tuple[int, int]) -> None:
-    """Change the owner of the directory, and of those paths in it, where they belong to root."""
-    for path in (".", *paths):
+    """Change the owner of those paths in a directory that belong to root."""
+    for path in paths:
         with opened_path(top, path) as fd:
             if fd is not None and os.fstat(fd).st_uid == 0:
                 os.chown(f"/proc/self/fd/{fd}", *owner)
+
+
+def change_privacy(top: int, before: Mapping[str, Attributes], wanted: Mapping[str, Attributes]) -> None:
+    """Close or open the entries whose private mode a release changes, also those that the service has edited."""
+    for path in sorted(path for path in {*before, *wanted} if before.get(path) != wanted.get(path)):
+        with opened_path(top, path) as fd:
+            if fd is None or not (os.path.isfile(fd) or os.path.isdir(fd)):
+                continue
+            directory = os.fstat(top)
+            mode = 0o755 if os.fstat(fd).st_mode & stat.S_IXUSR else 0o644
+            _apply(f"/proc/self/fd/{fd}", wanted.get(path) or Attributes(mode, directory.st_uid, directory.st_gid))
+
+
+def _apply(path: str | Path, attributes: Attributes) -> None:
+    os.chown(path, attributes.uid, attributes.gid)
+    os.chmod(path, attributes.mode & 0o777)
 
 
 def mark_as_shipped(top: int, shipped: Mapping[str, Entry]) -> None:
@@ -107,6 +124,7 @@ class Update:
     databases: set[str] = field(default_factory=set)  # those whose changes were skipped
     removable: Collection[str] | None = None  # the paths of `before` that a release deletes by lacking them; None: all
     left: Listing = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
+    private: Mapping[str, Attributes] = field(default_factory=dict)  # the paths with a mode and owner of their own
 
     def run(self, before: Listing, wanted: Listing) -> Listing:
         """Return the `before` of the next update. Raises OSError."""
@@ -191,9 +209,10 @@ class Update:
         else:
             with closing_fd(open_beneath_no_symlinks(self.source, path, os.O_PATH)) as fd:
                 shutil.copyfile(f"/proc/self/fd/{fd}", staged)
-        os.chown(staged, *self.owner, follow_symlinks=False)
-        if entry.kind != "symlink":
-            staged.chmod(0o644 if entry.kind == "file" else 0o755)
+        if entry.kind == "symlink":
+            os.chown(staged, *self.owner, follow_symlinks=False)
+        else:
+            _apply(staged, self.private.get(path) or Attributes(0o644 if entry.kind == "file" else 0o755, *self.owner))
         os.utime(staged, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
     def _remove(self, path: str, shipped: Entry, successor: Entry | None) -> None:

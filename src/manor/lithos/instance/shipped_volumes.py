@@ -10,6 +10,7 @@ those of the one before. What an update replaces or deletes in a named volume is
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import json
@@ -23,13 +24,23 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
+from manor.delivery.attributes import Attributes, read_attributes
+from manor.delivery.errors import ImageMalformed
 from manor.kernel.files import closing_fd, locked_directory, sync_directory, write_whole
 from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
-from manor.lithos.instance.shipped_files import Listing, Update, give_to, has_changes, list_tree, mark_as_shipped
+from manor.lithos.instance.shipped_files import (
+    Listing,
+    Update,
+    change_privacy,
+    give_to,
+    has_changes,
+    list_tree,
+    mark_as_shipped,
+)
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
@@ -49,6 +60,17 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether its files are a copy of someone's checkout, rather than the result of a build."""
         return posixpath.dirname(self.source) == CONTENT_DIRECTORY
 
+    def private_paths(self) -> dict[str, Attributes]:
+        """Return the entries of a checkout that not everyone may read. The directory itself is `.`."""
+        if not self.ships_checkout:
+            return {}
+        try:
+            listed = {f"/{os.fsdecode(path)}": one for path, one in read_attributes(Path(self.image)).items()}
+        except ImageMalformed as error:
+            raise OSError(errno.EINVAL, str(error)) from error
+        inside = (path for path in listed if f"{path}/".startswith(f"{self.source}/"))
+        return {posixpath.relpath(path, self.source): listed[path] for path in inside}
+
     def tracked(self, paths: Iterable[str]) -> set[str]:
         """Return those of its files that are under version control."""
         with (
@@ -67,6 +89,7 @@ class _Record(msgspec.Struct, kw_only=True):
     shipped: Listing = {}
     tracked: set[str] = set()  # those of `shipped` that were under version control
     left: Listing = {}  # see `Update`
+    private: dict[str, Attributes] = {}  # likewise
     is_updating: bool = False
     mount_points: set[str] = set()  # created by lithos, so not the service's writes
     users: list[_User] = []  # oldest first
@@ -158,6 +181,11 @@ class _ShippedVolume:
         ):
             record.is_updating = True
             self.write(record)
+            private = user.private_paths()
+            left = (path for path in record.private if _has_path(target, path) and not _has_path(source, path))
+            wanted = {path: record.private[path] for path in left} | private
+            change_privacy(target, record.private, wanted)
+            record.private = wanted
             top = os.fstat(target)
             update = Update(
                 source,
@@ -169,6 +197,7 @@ class _ShippedVolume:
                 replaced_dir=replaced_dir,
                 removable=record.tracked if user.ships_checkout else None,
                 left=record.left,
+                private=private,
             )
             record.shipped = update.run(record.shipped, list_tree(source))
             newly_left = [path for path in update.left.keys() - record.left.keys() if _has_file(target, path)]
@@ -253,7 +282,8 @@ def _add_user(
     if instance.identity.uid != 0 and not all(mount.read_only for mount in options):
         with closing_fd(os.open(volume.directory, os.O_PATH)) as top:
             if os.fstat(top).st_uid == 0:
-                give_to(top, record.shipped, (instance.identity.uid, instance.identity.gid))
+                public = {".", *record.shipped} - record.private.keys()
+                give_to(top, public, (instance.identity.uid, instance.identity.gid))
     update = volume.update(record, user)
     covered = _covered_paths(instance, mounts)
     return msgspec.structs.replace(update, databases=[path for path in update.databases if path not in covered])

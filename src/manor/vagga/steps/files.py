@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Pattern
+from manor.delivery.attributes import Attributes
+from manor.delivery.names import escape_path
 from manor.kernel import rooted_paths
 from manor.kernel.holes import read_chunks, write_range
 from manor.vagga.errors import PreparationError
@@ -35,6 +37,7 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
     """Copy project files. Directories are merged, files replaced, and symlinks copied as symlinks.
 
     With `shared`, a layered image has a large tree in its shared layers, and so all that was added before it.
+    `attributes` gives single entries another mode and owner. Its paths are relative, and percent-encoded.
     """
 
     may_write_project: ClassVar[bool] = False
@@ -44,11 +47,17 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
     owner_uid: Id = 0
     owner_gid: Id = 0
     preserve_permissions: bool = False
+    attributes: dict[str, str] | None = None
     shared: bool = False
 
     def __problems__(self) -> Problems:
         if below_work(self.source) is None:
             yield ("source",), f"`{self.source}` is not below `/work`; `!Build` copies from other images"
+        for path, text in (self.attributes or {}).items():
+            try:
+                Attributes.parse(text.encode())
+            except ValueError as error:
+                yield ("attributes", path), str(error)
         yield from super().__problems__()
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
@@ -76,7 +85,13 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
         return files.select(below_work(self.source) or ".", self.selection)
 
     def _fields(self, found: SelectedFile, content: str | None) -> list[Any]:
-        return [found.path, self._mode(found), self.owner_uid, self.owner_gid, content]
+        wanted = self._attributes(found)
+        return [found.path, wanted.mode, wanted.uid, wanted.gid, content]
+
+    def _attributes(self, found: SelectedFile) -> Attributes:
+        if self.attributes and (listed := self.attributes.get(escape_path(os.fsencode(found.path or ".")).decode())):
+            return Attributes.parse(listed.encode())
+        return Attributes(self._mode(found), self.owner_uid, self.owner_gid)
 
     def _mode(self, found: SelectedFile) -> int:
         if found.kind == stat.S_IFLNK:
@@ -97,9 +112,10 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
             place = top / one.path if one.path else top
             copied.append(self._fields(one, _copy_entry(one, place, guest.files)))
             if one.path or top != guest.root:  # the root itself stays as it is
-                os.chown(place, self.owner_uid, self.owner_gid, follow_symlinks=False)
+                wanted = self._attributes(one)
+                os.chown(place, wanted.uid, wanted.gid, follow_symlinks=False)
                 if one.kind != stat.S_IFLNK:
-                    place.chmod(self._mode(one))
+                    place.chmod(wanted.mode)
         if copied != guest.counted["files"]:
             raise InputChanged(
                 f"the files of `{self.source}` keep changing during the copy; retry when they are stable"
@@ -112,13 +128,12 @@ class Copy(FileSelectingStep, frozen=True, kw_only=True):
         top.mkdir(0o700)
         attributes = indexed_attributes(top)  # those that a new file gets here, such as a label of SELinux
         prefix = f"{top.relative_to(guest.root.resolve())}/"
-        owner = f"{self.owner_uid}:{self.owner_gid}"
         time = guest.state.epoch_or_default * 10**9
-        digests = {path: content for path, *_, content in guest.counted["files"]}
+        sizes = {one.path: one.stat.st_size for one in found if one.kind == stat.S_IFREG}
         wanted = {
-            prefix + one.path: Entry("f", self._mode(one), owner, one.stat.st_size, time, digests[one.path], attributes)
-            for one in found
-            if one.kind == stat.S_IFREG and one.path in digests
+            prefix + path: Entry("f", mode, f"{uid}:{gid}", sizes[path], time, content, attributes)
+            for path, mode, uid, gid, content in guest.counted["files"]
+            if path in sizes
         }
         taken = guest.take_unchanged(f"{self.name} {self.words}", wanted)
         return {path.removeprefix(prefix): wanted[path].content for path in taken}
