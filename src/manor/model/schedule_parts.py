@@ -12,7 +12,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Self, cast
+from typing import Any, Self
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
@@ -29,16 +29,6 @@ from manor.volumes.operation import Operation
 from manor.volumes.pin import VolumePin
 
 _MAPPING = (dict, Mapping)  # checking for dict first is several times faster
-
-# Released programs index and serialise the schedules that they get, so a `Schedule` is its JSON at run time.
-# The type checker does not see that, and rejects any such use here.
-if TYPE_CHECKING:
-
-    class _Document:
-        def __init__(self, document: Mapping[str, Any]) -> None: ...
-        def __len__(self) -> int: ...
-else:
-    _Document = dict
 
 
 class ScheduledJob(Struct, frozen=True, kw_only=True):
@@ -190,23 +180,25 @@ class Placement(Struct, frozen=True, gc=False):
         return f"{self.process}.{number}" if self.sandbox is None else f"{self.sandbox}/{self.process}.{number}"
 
 
-class Schedule(_Document):
+class Schedule:
     """The leader's decisions. Readers share the decoded parts, and must not modify them.
 
     `Schedule()` stands for a cluster that has none yet, and is false.
     """
 
     def __init__(self, document: Mapping[str, Any] | None = None) -> None:
-        super().__init__(document or {})
+        # The JSON, for code that passes a part on with its unknown fields.
+        self.document = document or {}
         self._states: dict[str, RoleState | None] = {}
 
-    @property
-    def document(self) -> Mapping[str, Any]:
-        """The JSON, for code that passes a part on with its unknown fields."""
-        return cast("Mapping[str, Any]", self)
+    def __bool__(self) -> bool:
+        return bool(self.document)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Schedule) and self.document == other.document
 
     def _table(self, *path: str) -> Mapping[str, Any]:
-        part = found_at(self, *path)
+        part = found_at(self.document, *path)
         return part if isinstance(part, _MAPPING) else {}
 
     # Roles.
@@ -227,18 +219,18 @@ class Schedule(_Document):
 
     def version_of(self, role: str) -> str | None:
         """Return a role's version as text. A custom scheduler may write a number."""
-        version = found_at(self, "roles", role, "version")
+        version = found_at(self.document, "roles", role, "version")
         return None if version is None else str(version)
 
     def project_of(self, role: str) -> ProjectSection | None:
         """Return the Compose project that the role's running release was compiled from."""
-        return read_project_section(found_at(self, "roles", role, "info", PROJECT_KEY))
+        return read_project_section(found_at(self.document, "roles", role, "info", PROJECT_KEY))
 
     def info_of(self, role: str) -> RoleInfo:
         """Return the scheduler's share of a role's summary. The rest comes from the nodes' reports."""
         part = self._table("roles", role)
         info = {key: found_at(part, "info", key) for key in ("title", "error")}
-        verdict = found_at(self, "state", role, "watch", "verdict")
+        verdict = found_at(self.document, "state", role, "watch", "verdict")
         return convert_leniently({**part, **info, "version": self.version_of(role), "verdict": verdict}, RoleInfo)
 
     # Nodes.
@@ -270,7 +262,7 @@ class Schedule(_Document):
 
     def version_on(self, host: str, role: str, process: str) -> str | None:
         """Return the version of one lithos entry, if it names one."""
-        version = found_at(self, "nodes", host, "roles", role, "daemons", process, "version")
+        version = found_at(self.document, "nodes", host, "roles", role, "daemons", process, "version")
         return None if version is None else str(version)
 
     def commands_on(self, host: str, role: str) -> list[str]:
@@ -287,7 +279,7 @@ class Schedule(_Document):
         """Return a role's state; None with a custom scheduler, or if any of it cannot be read."""
         if role not in self._states:
             try:
-                self._states[role] = msgspec.convert(found_at(self, "state", role), RoleState)
+                self._states[role] = msgspec.convert(found_at(self.document, "state", role), RoleState)
             except msgspec.ValidationError:
                 self._states[role] = None
         return self._states[role]
@@ -305,7 +297,7 @@ class Schedule(_Document):
 
     def slots_of(self, role: str) -> Mapping[str, Slot]:
         """Return the versions that a role runs, with the volumes that they mount. Raises msgspec.ValidationError."""
-        return msgspec.convert(found_at(self, "state", role, "slots") or {}, dict[str, Slot])
+        return msgspec.convert(found_at(self.document, "state", role, "slots") or {}, dict[str, Slot])
 
     @cached_property
     def cluster(self) -> ClusterState:
@@ -317,7 +309,7 @@ class Schedule(_Document):
     @cached_property
     def pins(self) -> Mapping[str, VolumePin]:
         """The node and the state of each volume. Raises msgspec.ValidationError."""
-        return msgspec.convert(found_at(self, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
+        return msgspec.convert(found_at(self.document, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
 
     @property
     def pins_or_empty(self) -> Mapping[str, VolumePin]:
@@ -330,7 +322,9 @@ class Schedule(_Document):
     @cached_property
     def operations(self) -> Mapping[str, Operation]:
         """The moves, restores, loads and saves, by id. Raises msgspec.ValidationError."""
-        return msgspec.convert(found_at(self, "state", "_cluster", "volume_operations") or {}, dict[str, Operation])
+        return msgspec.convert(
+            found_at(self.document, "state", "_cluster", "volume_operations") or {}, dict[str, Operation]
+        )
 
     @cached_property
     def excluded_volumes(self) -> Set[str]:
@@ -347,7 +341,7 @@ class Schedule(_Document):
     @cached_property
     def routes(self) -> Sequence[Route]:
         """The granted routes."""
-        return scheduled_routes(self)
+        return scheduled_routes(self.document)
 
     @property
     def served_domains(self) -> dict[str, str]:
