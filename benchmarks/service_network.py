@@ -25,8 +25,8 @@ from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn
 from manor.trust.keys import generate_key
-from tests.lithos.machine import BIN
 from tests.lithos.network.lan import CONFIGS, Host, Lan, Namespace
+from tests.verwalter import fake_cantal
 from tests.verwalter.cluster import SETTINGS, Cluster
 from tests.waiting import wait_until
 
@@ -118,8 +118,8 @@ def start_cluster(lan: Lan, nodes: list[Host], directory: Path, role_count: int)
             write(f"runtime/{role}/v1.yaml", json.dumps({"daemons": processes}))
         lan.place(node, "shop", **{"db-a": "gated", "single-a": "idle"})
         node.call(node.machine.start)
-        peers = [f"{one.name}@{one.address}" for one in nodes]
-        cluster.cantal = node.call(subprocess.Popen, [BIN / "verwalter-ctl", "fake-cantal", "--peers", *peers])
+        peers = {one.name: one.address for one in nodes}
+        cluster.cantal = node.call(fake_cantal.start_process, peers, {"127.0.0.1": None})
         lan.callback(lan.enter_context(cluster.cantal).kill)
         node.call(cluster.start, node.name, flags=["--storage-dir", str(node.machine.root / "var")])
     for node in nodes:

@@ -37,9 +37,9 @@ from manor.model.schedule import (
 )
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.queries import DOWNLOADS_MAX, QueryHandlers
-from manor.verwalter.election.scenario import Scenario
-from manor.verwalter.election.simulation import World
 from manor.verwalter.scheduler.explain import summary
+from tests.verwalter.election.scenario import Scenario
+from tests.verwalter.election.simulation import World
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**53), 2**53) | st.floats(allow_nan=False, allow_infinity=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from functools import partial
 
-from manor.simulation.network import Clock, LinkConditions, Network
+from tests.simulation.network import Clock, LinkConditions, Network
 
 
 def history(seed: int, weather: LinkConditions) -> list[tuple[float, str, int]]:

@@ -17,8 +17,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from manor.verwalter.fake_cantal import fake_id
 from tests.ports import PORTS
+from tests.verwalter.fake_cantal import fake_id, start_process
 from tests.waiting import wait_until
 
 DEADLINE_S = 60.0  # generous: the machine may be busy with other tests
@@ -127,17 +127,9 @@ class Cluster:
 
     def _start_cantal(self) -> subprocess.Popen[bytes]:
         """One process that answers for all nodes, each on the next port of its address."""
-        peers = [f"{name}@{self.address[name]}" for name in self.names]
-        places = [(self.address[name], str(self.directory / name / "states.json")) for name in self.names]
-        code = (
-            "import asyncio; from pathlib import Path; from manor.verwalter import fake_cantal as f\n"
-            "async def main():\n"
-            f"    for host, file in {places!r}:\n"
-            f"        await f.serve(f.parse_peers({peers!r}), host=host, port={self.port + 1}, state_file=Path(file))\n"
-            "    await asyncio.Event().wait()\n"
-            "asyncio.run(main())\n"
-        )
-        return subprocess.Popen([sys.executable, "-c", code])
+        addresses = {name: self.address[name] for name in self.names}
+        listeners = {self.address[name]: self.directory / name / "states.json" for name in self.names}
+        return start_process(addresses, listeners, self.port + 1)
 
     def signal(self, name: str, number: int) -> None:
         os.kill(self.processes[name].pid, number)

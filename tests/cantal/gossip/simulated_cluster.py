@@ -22,7 +22,7 @@ from manor.cantal.gossip.messages import (
     rank_of,
 )
 from manor.cantal.gossip.settings import DEFAULTS, GossipSettings
-from manor.simulation.network import Clock, LinkConditions, Network
+from tests.simulation.network import Clock, LinkConditions, Network
 
 EPOCH_MS = 1_700_000_000_000
 FROZEN_QUEUE_MAX = 500  # datagrams a socket keeps for a process that stands still

@@ -7,10 +7,10 @@ is sent, and a broadcast leaves one packet after another.
 import random
 from functools import partial
 
-from manor.simulation.network import Clock, Network
 from manor.verwalter.election import messages
 from manor.verwalter.election.leader_election import Election, View
 from manor.verwalter.settings import ElectionTimes
+from tests.simulation.network import Clock, Network
 
 FSYNC_S = (0.002, 0.01)
 SEND_S = 20e-6

@@ -6,15 +6,12 @@ import copy
 import gc
 import logging
 import random
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from manor.config.errors import ConfigError
 from manor.model.limits import NODES_MAX
 from manor.model.schedule import Envelope, ancestors_of, hash_of, true_parents
-from manor.simulation.network import LinkConditions
 from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.leader_election import (
     Electing,
@@ -46,12 +43,13 @@ from manor.verwalter.election.messages import (
     encode,
 )
 from manor.verwalter.election.node import Node
-from manor.verwalter.election.scenario import Event, Scenario, read_scenario, storm
-from manor.verwalter.election.simulation import Machine, Outcome, World, node_id, run
 from manor.verwalter.settings import ElectionTimes, Settings
 from manor.verwalter.storage import ElectionState, Member, StorageError
+from tests.simulation.network import LinkConditions
 from tests.simulation_size import chunks, seeds, size
 from tests.verwalter.election.failover import failover_s
+from tests.verwalter.election.scenario import Event, Scenario, storm
+from tests.verwalter.election.simulation import Machine, Outcome, World, node_id, run
 
 TIMEOUT_S = 3600
 
@@ -559,15 +557,3 @@ def test_junk_fills_no_counters() -> None:
     for number in range(3000):
         machine.node.receive(rng.randbytes(1 + number % 60), f"10.0.{number // 250}.{number % 250}")
     assert len(machine.node.bad_packets) < 20
-
-
-# Scenarios.
-
-
-def test_a_scenario_is_read_with_positions(tmp_path: Path) -> None:
-    file = tmp_path / "s.yaml"
-    file.write_text("- {at: 30s, split: [[n1, n2], [n3]]}\n- {at: 1m, heal: true}\n- {at: 2m, delay: 1ms..50ms}\n")
-    assert [event.at for event in read_scenario(file).events] == [30, 60, 120]
-    file.write_text("- {at: 30s, spilt: [[n1], [n3]]}\n")
-    with pytest.raises(ConfigError, match=r"s\.yaml:1:.*split"):
-        read_scenario(file)

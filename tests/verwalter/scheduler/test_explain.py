@@ -120,11 +120,6 @@ def test_a_policy_is_played_alike_each_time(tmp_path: Path, capsys: pytest.Captu
     assert "broken" in capsys.readouterr().err
 
 
-def test_an_election_is_played(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["--json", "simulate", "election", "--nodes", "3", "--seed", "2", "--minutes", "3"]) == 0
-    assert json.loads(capsys.readouterr().out)["problems"] == []
-
-
 def test_files_are_checked_without_a_daemon(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "scheduler/v1").mkdir(parents=True)
     (tmp_path / "scheduler/v1/roles.yaml").write_text(site(6).replace("instances", "instnaces"))

@@ -15,13 +15,13 @@ import pytest
 from manor.model.reports import NodeReport, Sandbox
 from manor.model.schedule import Envelope
 from manor.verwalter.election.node import Node
-from manor.verwalter.election.scenario import Event, Scenario
-from manor.verwalter.election.simulation import Machine, World
 from manor.verwalter.scheduler.engines import Result, Sources
 from manor.verwalter.scheduler.history import History
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.rounds import Rounds, RoundTimes, _metrics_pause_s, active_directory
 from manor.verwalter.settings import History as HistorySettings
+from tests.verwalter.election.scenario import Event, Scenario
+from tests.verwalter.election.simulation import Machine, World
 from tests.waiting import wait_until
 
 

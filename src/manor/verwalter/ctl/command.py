@@ -16,7 +16,7 @@ from manor import VERSION
 from manor.client.options import URL, duration, read_token
 from manor.config.errors import ManorError
 from manor.http.client import ACTION_WITHIN_S, ANSWER_WITHIN_S, Client, NoConnection
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.ports import VERWALTER_PORT
 from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.ctl.session import Session, exit_status
 
@@ -184,11 +184,9 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
     sub("validate", "offline", "check a configuration directory (default: /etc/verwalter)", "[DIRECTORY]")
     sub("run-scheduler", "offline", "run a scheduler once and print its schedule and log", "DIRECTORY",
         input=option("FILE", "the scheduler's input, as `history show` prints it", Path, required=True))
-    sub("simulate", "offline", "run a simulation: `election`, or `policy DIR --cluster FILE`", "WHAT", "[DIRECTORY]",
-        nodes=option("N", "number of nodes in an election (default: 5)", int, default=5),
+    sub("simulate", "offline", "run a scheduler on simulated nodes: `policy DIR --cluster FILE`", "WHAT", "DIRECTORY",
         seed=option("N", "random seed (default: 1)", int, default=1),
         minutes=option("N", "simulated time (default: 10)", float, default=10.0),
-        scenario=option("FILE", "faults to inject into an election (default: random ones)", Path),
         cluster=option("FILE", "nodes, releases and events to run a policy on", Path))
     sub("token", "credentials", "manage API tokens: `create NAME --role R`, `list`, `revoke NAME`", "WHAT", "[NAME]",
         role={"choices": ("viewer", "operator", "deployer", "admin"), "help": "permissions of the new token"},
@@ -197,11 +195,6 @@ def _parser(*, names: bool) -> argparse.ArgumentParser:
         file=option("FILE", "tokens file (default: /etc/manor/tokens.yaml)", Path))
     sub("key", "credentials", "`generate` a cluster key", "WHAT",
         file=option("FILE", "append the key to this file instead of printing it", Path))
-    sub("fake-cantal", "offline", "serve a fake cantal, for tests",
-        peers=option("NAME[@IP]", "peers to list", nargs="+", default=[]),
-        count=option("N", "without --peers: list n1 to nN", int, default=0),
-        port=option("N", "port to listen on (default: %(default)s)", int, default=CANTAL_PORT),
-        state=option("FILE", "YAML that maps peers to states and queries to results", Path))
     # fmt: on
     return parser
 

@@ -1,4 +1,4 @@
-"""Subcommands that need no daemon: validate a configuration, run a scheduler once, simulate elections and policies."""
+"""Subcommands that need no daemon: validate a configuration, run a scheduler once, simulate a policy."""
 
 from __future__ import annotations
 
@@ -15,9 +15,7 @@ from manor.client.tables import print_json
 from manor.verwalter.ctl.session import ProblemsFound, Session
 
 Options = argparse.Namespace
-NODES_MAX: Final = 1_000
 MINUTES_MAX: Final = 1_440
-LINES_BEFORE_A_PROBLEM: Final = 40
 
 
 def validate(session: Session, options: Options) -> None:
@@ -72,42 +70,15 @@ def run_scheduler(session: Session, options: Options) -> None:
 
 
 def simulate(session: Session, options: Options) -> None:
-    if not 1 <= options.nodes <= NODES_MAX or not 0 < options.minutes <= MINUTES_MAX:
-        raise BadUsage(f"--nodes must be 1 to {NODES_MAX}, and --minutes at most {MINUTES_MAX}")
+    if options.what != "policy" or options.cluster is None:
+        raise BadUsage("expected `simulate policy DIR --cluster FILE`")
+    if not 0 < options.minutes <= MINUTES_MAX:
+        raise BadUsage(f"--minutes must be above 0, and at most {MINUTES_MAX}")
     logging.disable()  # the simulated nodes would log thousands of lines
     try:
-        if options.what == "election":
-            _simulate_election(session, options)
-        elif options.what == "policy" and options.directory is not None and options.cluster is not None:
-            _simulate_policy(session, options)
-        else:
-            raise BadUsage("expected `simulate election` or `simulate policy DIR --cluster FILE`")
+        _simulate_policy(session, options)
     finally:
         logging.disable(logging.NOTSET)
-
-
-def _simulate_election(session: Session, options: Options) -> None:
-    from manor.verwalter.election import scenario, simulation
-
-    if options.scenario is not None:
-        happens = scenario.read_scenario(options.scenario)
-    else:
-        happens = scenario.storm(options.nodes, options.seed, minutes=options.minutes)
-    outcome = simulation.run(options.nodes, options.seed, happens, options.minutes)
-    problems = [str(problem) for problem in outcome.problems]
-    if session.json:
-        print_json({"nodes": outcome.nodes, "seed": outcome.seed, "minutes": outcome.minutes, "problems": problems,
-                    "leader_changes": outcome.leader_changes, "packets": outcome.packets,
-                    "settled_s": outcome.settled_s})  # fmt: skip
-    else:
-        print(
-            f"{outcome.nodes} nodes, seed {outcome.seed}, {outcome.minutes:g} minutes: "
-            f"{outcome.leader_changes} changes of leader, {outcome.packets} packets, {len(problems)} problems"
-        )
-        if problems:
-            print("\n".join(outcome.transcript[-LINES_BEFORE_A_PROBLEM:]))
-    if problems:
-        raise ProblemsFound("\n".join(problems))
 
 
 def _simulate_policy(session: Session, options: Options) -> None:
@@ -142,9 +113,3 @@ def _simulate_policy(session: Session, options: Options) -> None:
     if not session.json:
         for name, milliseconds in sorted(longest.items()):
             print(f"{name}: at most {milliseconds / 1000:.1f} s below the wanted count")
-
-
-def fake_cantal(_session: Session, options: Options) -> None:
-    from manor.verwalter.fake_cantal import run
-
-    run(options.peers, count=options.count, port=options.port, state_file=options.state)

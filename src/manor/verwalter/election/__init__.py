@@ -2,7 +2,7 @@
 
 Start with `leader_election.py`, whose two tables are the protocol. `node.py` connects it to `membership.py` and
 `replication.py`, and gets clock, disk and network injected, so the daemon (`network.py`) and the simulation
-(`simulation.py`, checked by `invariants.py`) run the same code. This package does not interpret schedules.
+in `tests/verwalter/election/` run the same code. This package does not interpret schedules.
 
 Six rules are not obvious:
 

@@ -16,17 +16,17 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.model.schedule import Envelope, ancestors_of, hash_of, in_order
 from manor.ports import VERWALTER_PORT
-from manor.simulation.network import Clock, LinkConditions, Network
-from manor.verwalter.election.invariants import InvariantChecker, Problem
 from manor.verwalter.election.leader_election import Leader
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import NodeId
 from manor.verwalter.election.node import Node
 from manor.verwalter.election.replication import Fetch
-from manor.verwalter.election.scenario import ONE_WAY, Event, Scenario
 from manor.verwalter.errors import Errors
 from manor.verwalter.settings import Identity, Settings
 from manor.verwalter.storage import ElectionState, StorageError
+from tests.simulation.network import Clock, LinkConditions, Network
+from tests.verwalter.election.invariants import InvariantChecker, Problem
+from tests.verwalter.election.scenario import ONE_WAY, Event, Scenario
 
 CANTAL_AGREES_AFTER_S: Final = 10.0  # gossip calls a silent member dead within about this time
 POLL_EVERY_S: Final = 1.0

@@ -1,4 +1,4 @@
-"""A fake cantal agent for tests and experiments: a fixed peer list and canned query results.
+"""A fake cantal agent: a fixed peer list and canned query results.
 
 The state file, read at each request, maps names of peers to `alive`, `suspect`, `dead`, `left` or `gone` (not listed),
 and texts of queries to a number, or to a list of `{labels, value}`; any other text is no PromQL here.
@@ -7,6 +7,9 @@ and texts of queries to a number, or to a list of `{labels, value}`; any other t
 from __future__ import annotations
 
 import asyncio
+import json
+import subprocess
+import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -15,23 +18,16 @@ from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from manor import VERSION
-from manor.config.errors import ManorError
 from manor.config.loader import load_data
 from manor.http.api_style import FORGIVING
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
-from manor.http.service import Running, Service, start
+from manor.http.service import Service, start
 from manor.model.health.usage import QUERIES as HEALTH_QUERIES
 from manor.ports import CANTAL_PORT
 
 PORT: Final = CANTAL_PORT
 ID_PREFIX: Final = "77985419c732412ea38b94db"
-
-
-class BadPeers(ManorError):
-    """A peer is not given as NAME or NAME@IP."""
-
-    exit_status = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +42,10 @@ def fake_id(place: int) -> str:
     return f"{ID_PREFIX}{place:08d}"
 
 
-def parse_peers(words: Sequence[str], count: int = 0) -> tuple[FakePeer, ...]:
-    """Parse words such as `alpha gamma@10.0.0.3`, or make `count` peers named n1, n2 and so on. Raises BadPeers."""
-    words = words or [f"n{place}" for place in range(1, count + 1)]
-    peers = []
-    for place, word in enumerate(words, 1):
-        name, _, address = word.partition("@")
-        if not name or not name.replace("-", "").replace(".", "").isalnum():
-            raise BadPeers(f"`{word}` is not a peer name; expected NAME or NAME@IP")
-        peers.append(FakePeer(fake_id(place), name, address or f"192.168.255.{place}"))
-    return tuple(peers)
+def start_process(addresses, listeners, port=PORT):
+    """Start the agents. `addresses` has each peer's by name, and `listeners` the state file of each own address."""
+    arguments = json.dumps([addresses, listeners, port], default=str)
+    return subprocess.Popen([sys.executable, "-I", __file__, arguments])
 
 
 def service(peers: Sequence[FakePeer], state_file: Path | None = None) -> Service:
@@ -105,25 +95,12 @@ def read_states(file: Path | None) -> dict[str, Any]:
     return states if isinstance(states, dict) else {}
 
 
-async def serve(
-    peers: Sequence[FakePeer], *, host: str = "127.0.0.1", port: int = PORT, state_file: Path | None = None
-) -> Running:
-    """Start the server. The caller must close the result."""
-    return await start(service(peers, state_file), host, port)
+async def _serve(addresses, listeners, port):
+    peers = [FakePeer(fake_id(place), *peer) for place, peer in enumerate(addresses.items(), 1)]
+    for host, file in listeners.items():
+        await start(service(peers, file and Path(file)), host, port)
+    await asyncio.Event().wait()
 
 
-def run(words: Sequence[str], *, count: int = 0, port: int = PORT, state_file: Path | None = None) -> None:
-    """Serve until interrupted. Raises BadPeers."""
-    peers = parse_peers(words, count)
-
-    async def forever() -> None:
-        running = await serve(peers, port=port, state_file=state_file)
-        try:
-            await asyncio.Event().wait()
-        finally:
-            await running.close()
-
-    try:
-        asyncio.run(forever())
-    except OSError as error:
-        raise BadPeers(f"cannot listen on port {port}: {error.strerror}") from error
+if __name__ == "__main__":
+    asyncio.run(_serve(*json.loads(sys.argv[1])))

@@ -18,12 +18,12 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from manor.model.schedule import Envelope
-from manor.simulation.network import Clock, Network
 from manor.verwalter.election.leader_election import Follower, Leader, needed_votes
 from manor.verwalter.election.messages import NodeId, Vote, decode
 from manor.verwalter.election.node import Node
-from manor.verwalter.election.scenario import Event, Scenario
 from manor.verwalter.storage import ElectionState
+from tests.simulation.network import Clock, Network
+from tests.verwalter.election.scenario import Event, Scenario
 
 TRANSCRIPT_LINES: Final = 2_000  # only the tail is needed to explain a failure
 SETTLE_LIMIT_S: Final = 60.0  # in all seeds; 20 s in 99 of 100 is judged over many runs

@@ -1,81 +1,46 @@
-"""Fault scenarios for the election simulation: generated from a seed, or read from a file like this.
-
-- {at: 30s, split: [[n1, n2], [n3]]}
-- {at: 60s, heal: true}
-- {at: 70s, cut: [n1, n2, oneway]}
-- {at: 80s, loss: 0.1, delay: 1ms..50ms}
-- {at: 90s, crash: [n1]}                      # and `restart`; `wiped`: without what was on its disk
-- {at: 100s, clock: {n1: +1h}}
-- {at: 110s, stall: {n1: 5s}}                 # the process does not run
-- {at: 120s, stale: {n1: 20s}}                # its cantal does not answer
-- {at: 130s, blank: {n1: 20s}}                # its cantal lists nobody
-- {at: 140s, full: {n1: 20s}}                 # its disk takes nothing
-- {at: 150s, flap: {n1: 20s}}                 # cut off and back, each for so long, to the end
-"""
+"""Fault scenarios for the election simulation, written by hand or generated from a seed."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Sequence
-from pathlib import Path
-from typing import Annotated, Final
+from collections.abc import Sequence
+from typing import Final
 
 import msgspec
 
-from manor.config.dialect import VERWALTER
-from manor.config.loader import load_file
-from manor.config.units import Check, Duration, Length, Parse, Pattern, Range, parse_duration
-
 ONE_WAY: Final = "oneway"
 
-NodeName = Annotated[str, Pattern(r"n[1-9][0-9]{0,3}", "`n1`, `n2` and so on are the nodes")]
+SecondsByNode = dict[str, float]
 
 
-def _parse_jump(text: str) -> float:
-    """Parse a clock jump such as `+1h` or `-30s` into seconds."""
-    if text[:1] not in "+-" or not text[1:]:
-        raise ValueError(f"`{text}` is not a jump of a clock; for example `+1h` or `-30s`")
-    return (-1 if text[0] == "-" else 1) * parse_duration(text[1:])
+class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What happens at one time.
 
+    Attributes:
+        cut: two nodes, and optionally ONE_WAY.
+        wiped: the restarted nodes lack what was on their disks.
+        stall: the process does not run.
+        stale: its cantal does not respond.
+        blank: its cantal lists nobody.
+        full: its disk takes nothing.
+        flap: it is cut off and reconnected, each for so long, to the end.
+    """
 
-def _parse_range(text: str) -> tuple[float, float]:
-    """Parse a range such as `1ms..50ms` into seconds."""
-    low, dots, high = text.partition("..")
-    if not dots:
-        raise ValueError(f"`{text}` is not a range; for example `1ms..50ms`")
-    return parse_duration(low), parse_duration(high)
-
-
-def _is_cut(names: tuple[str, ...]) -> str | None:
-    right = len(names) == 2 or (len(names) == 3 and names[2] == ONE_WAY)
-    return None if right else "expected two nodes and optionally `oneway`"
-
-
-OneNode = Annotated[dict[NodeName, Duration], Length(1)]
-
-
-class Event(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
-    """One scenario entry: a time and an event."""
-
-    at: Duration
-    split: tuple[tuple[NodeName, ...], ...] | None = None
+    at: float
+    split: tuple[tuple[str, ...], ...] | None = None
     heal: bool = False
-    cut: Annotated[tuple[str, ...], Check(_is_cut)] | None = None
-    loss: Annotated[float, Range(0, 1)] | None = None
-    delay: Annotated[tuple[float, float], Parse(_parse_range)] | None = None
-    crash: tuple[NodeName, ...] = ()
-    restart: tuple[NodeName, ...] = ()
+    cut: tuple[str, ...] | None = None
+    loss: float | None = None
+    delay: tuple[float, float] | None = None
+    crash: tuple[str, ...] = ()
+    restart: tuple[str, ...] = ()
     wiped: bool = False
-    clock: Annotated[dict[NodeName, Annotated[float, Parse(_parse_jump)]], Length(1)] | None = None
-    stall: OneNode | None = None
-    stale: OneNode | None = None
-    blank: OneNode | None = None
-    full: OneNode | None = None
-    flap: OneNode | None = None
-
-    def __problems__(self) -> Iterable[tuple[tuple[str, ...], str]]:
-        if self == Event(at=self.at):
-            yield (), "nothing happens here; expected `split`, `heal`, `crash` or another event"
+    clock: SecondsByNode | None = None
+    stall: SecondsByNode | None = None
+    stale: SecondsByNode | None = None
+    blank: SecondsByNode | None = None
+    full: SecondsByNode | None = None
+    flap: SecondsByNode | None = None
 
     @property
     def unnoticed(self) -> bool:
@@ -96,12 +61,6 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True):
     delay: tuple[float, float] = (0.001, 0.02)
     loss: float = 0.0
     duplication: float = 0.0
-
-
-def read_scenario(path: Path, *, minority_allowed: bool = False) -> Scenario:
-    """Read a scenario file. Raises ConfigError with the place of every problem."""
-    events = load_file(path, tuple[Event, ...], VERWALTER).value
-    return Scenario(events=events, minority_allowed=minority_allowed)
 
 
 def storm(
