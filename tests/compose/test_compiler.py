@@ -43,6 +43,7 @@ class Compiled:
         self.project = project
         self.native = compile_release(project, Target(**target), diagnostics)
         self.warnings = "\n".join(map(str, diagnostics.warnings))
+        self.hazards = "\n".join(map(str, diagnostics.hazards))
         self.files = self.native.files("default")
         self.containers = load(self.files["vagga.yaml"].encode(), "vagga.yaml", Config, VAGGA).value.containers
         self.role = self.native.spec.document["role"]

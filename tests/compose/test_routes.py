@@ -161,8 +161,8 @@ services:
 def test_a_restriction_that_cannot_be_translated_is_an_error(tmp_path, labels):
     with pytest.raises(ConfigError, match=r"compose\.yaml:5:"):
         Compiled(tmp_path, labelled(*labels))
-    deployed = Compiled(tmp_path, labelled(*labels) + "    x-manor: {domains: [b.test]}")
-    assert deployed.role["daemons"]["web"].keys() & {"domains", "routes"} == {"domains"}
+    with pytest.raises(ConfigError, match=r"compose\.yaml:5:.*may restrict access to `web`"):
+        Compiled(tmp_path, labelled(*labels) + "    x-manor: {domains: [b.test]}")
 
 
 @pytest.mark.parametrize(
@@ -178,10 +178,8 @@ def test_a_mistake_in_a_label_is_named(tmp_path, labels, message):
         Compiled(tmp_path, labelled(*labels))
 
 
-def test_labels_without_effect_get_a_warning(tmp_path):
-    assert "`web` gets no route" in Compiled(tmp_path, labelled("services.a.loadbalancer.server.port=80")).warnings
-    text = labelled(RULE, "routers.a.middlewares=sso@file") + "    x-manor: {domains: [a.test]}"
-    assert "do not protect this service" in Compiled(tmp_path, text).warnings
+def test_a_service_without_a_router_is_a_hazard(tmp_path):
+    assert "`web` gets no route" in Compiled(tmp_path, labelled("services.a.loadbalancer.server.port=80")).hazards
 
 
 @pytest.mark.parametrize(("label", "compress"), [("=true", True), ("=false", None), (".encodings=br", True)])

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.compose import scheduling
+from manor.compose.access_labels import check_access_labels
 from manor.compose.bind_sources import BindSources
 from manor.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
 from manor.compose.hooks import hook_options
@@ -128,6 +129,7 @@ def compile_release(project: Project, target: Target, diagnostics: Diagnostics) 
     processes = []
     for service in services.values():
         check_keys(service)
+        check_access_labels(service)
         check_usage(service)
         processes += _add_service(native, service, services, bases[service.name])
     check_routes(services.values(), target)

@@ -55,8 +55,10 @@ def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
         if route.sticky_cookie and (objection := route.sticky_cookie.browser_objection(route.domain)):
             service.warn((*path, "sticky"), f"browsers discard the sticky cookie, because {objection}")
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
-            if port.target == route.port and port.host_ip not in ("127.0.0.1", "::1") and port.published != "80":
-                service.warn(("ports", index), f"this port bypasses the protection of `{route.domain}`; remove it")
+            if port.target == route.port and not port.host_ip and port.published not in ("", "0", "80", "443"):
+                mapping = f"{port.published}:{port.target}"
+                remedy = f"write `127.0.0.1:{mapping}`, or `0.0.0.0:{mapping}` to leave it open to everyone"
+                service.hazard(("ports", index), f"this port bypasses the protection of `{route.domain}`", remedy)
     return by_key | {path: DeclaredRoute(domain=host) for path, host in domains_on_image_port(service).items()}
 
 

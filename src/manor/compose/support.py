@@ -52,11 +52,7 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
             continue
         elif name == "labels" and (hosts := re.findall(r"Host\(`([^`]+)`", " ".join(value.values()))):
             domains = ", ".join(dict.fromkeys(hosts))
-            if any(".middlewares" in label.lower() for label in value):
-                cause = "Traefik's labels have no effect, so their middlewares do not protect this service"
-                service.warn(path, f"{cause}; write `basic-auth` or `allow` in `x-manor.routes`")
-            else:
-                service.warn(path, f"Traefik's labels have no effect; write `x-manor: {{ domains: [{domains}] }}`")
+            service.warn(path, f"Traefik's labels have no effect; write `x-manor: {{ domains: [{domains}] }}`")
         elif key in WARNED:
             service.warn(path, f"`{key}` is ignored; {WARNED[key]}")
         else:

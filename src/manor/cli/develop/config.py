@@ -30,6 +30,7 @@ def _arguments(parser: Parser) -> None:
 
 def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     from manor.compose import ports
+    from manor.compose.access_labels import check_access_labels
     from manor.compose.service import Service, Target
     from manor.compose.traefik.translation import translate_traefik
     from manor.model.ingress.routes import long_route, parse_domain
@@ -39,6 +40,7 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
     services = [Service(name, project, diagnostics) for name in project.spec.services]
     ports.check_routes(services, Target())
     for service in services:
+        check_access_labels(service)
         for declared in ports.routes(service).values():
             target = declared.port or "(its image's lowest port, or 80)"
             lines.append(f"{long_route(service.name, declared).summary}  {service.name}:{target}")

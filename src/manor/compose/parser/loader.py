@@ -25,7 +25,14 @@ from manor.compose.parser.model import (
     from_disk,
 )
 from manor.compose.parser.readers import Scope, is_null, read, text
-from manor.compose.parser.resolve import RESOURCE_KINDS, resolve, resolve_environment, shown_path, variables_named
+from manor.compose.parser.resolve import (
+    RESOURCE_KINDS,
+    resolve,
+    resolve_environment,
+    resolve_labels,
+    shown_path,
+    variables_named,
+)
 from manor.compose.parser.stray_extensions import find_stray_extensions
 from manor.compose.parser.variable_usage import SHELL, Sources, with_source
 from manor.config import nodes
@@ -109,6 +116,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
         for variable in variables_named(service, project.data):
             scope.budget.spend(service_name.at, characters=len(service_scope.use(variable) or ""))
         resolve_environment(service, service_scope)
+        resolve_labels(service, service_scope)
     resources = sum(len(data.get(kind, ())) for kind in RESOURCE_KINDS)
     scope.budget.spend(start, characters=len(name) * resources)  # their names start with the project's
     resolve(project, disabled, diagnostics)

@@ -76,6 +76,22 @@ def resolve_environment(service: Data, scope: Scope) -> None:
                 build["additional_contexts"][name] = os.path.normpath(scope.directory / os.path.expanduser(source))
 
 
+def resolve_labels(service: Data, scope: Scope) -> None:
+    """Fold `label_file` into `labels`."""
+    from_files: dict[str, str] = {}
+    for path in service.pop("label_file", ()):
+        shown = shown_path(path)
+        try:
+            from_files = read_env_file(
+                Path(path), shown, scope.variables, scope.diagnostics, earlier=from_files, on_use=scope.use,
+                budget=scope.budget,
+            )  # fmt: skip
+        except OSError as error:
+            scope.diagnostics.error(path.at, f"cannot read the label file {shown}: {error.strerror}; create it")
+    if from_files:
+        service["labels"] = UserMap(from_files | service.get("labels", {}))
+
+
 def variables_named(service: Data, project: Data) -> Iterator[str]:
     """Yield the variables that a service uses by name, without `$`. Call it before `resolve_environment`."""
     hooks = (*service.get("post_start", ()), *service.get("pre_stop", ()))

@@ -11,7 +11,7 @@ from manor.compose.traefik.rules import Match, Untranslatable
 
 Options = Mapping[str, str]  # the rest of a label's name, as it was written -> its value
 
-_WITHOUT_EFFECT_ON_ACCESS: Final = ("retry", "circuitbreaker", "errors", "contenttype")
+WITHOUT_EFFECT_ON_ACCESS: Final = ("retry", "circuitbreaker", "errors", "contenttype")
 _HEADERS: Final = {
     "contentsecuritypolicy": "Content-Security-Policy",
     "contentsecuritypolicyreportonly": "Content-Security-Policy-Report-Only",
@@ -86,7 +86,7 @@ def apply(kind: str, written: Options, match: Match, route: Data, warn: Callable
             warn(f"`compress.{option}` is ignored; text of 1 KiB or more gets gzip, except event streams")
     elif kind == "redirectregex":
         _redirect(options, match, route)
-    elif kind in _WITHOUT_EFFECT_ON_ACCESS:
+    elif kind in WITHOUT_EFFECT_ON_ACCESS:
         warn(f"the `{kind}` middleware is ignored; if it is needed, do this in the application")
     elif kind != "redirectscheme" or options.get("scheme") != "https":  # the ingress redirects by itself
         raise Untranslatable(f"cannot translate this `{kind}` middleware; do this in the application, and remove it")

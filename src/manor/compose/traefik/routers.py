@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -11,8 +11,8 @@ from typing import Final
 from manor.compose.parser.model import Data, Diagnostics, Project, located
 from manor.compose.traefik import middlewares
 from manor.compose.traefik.labels import labels_of
-from manor.compose.traefik.middlewares import is_true, items
-from manor.compose.traefik.rules import Match, Untranslatable, parse_rule
+from manor.compose.traefik.middlewares import items
+from manor.compose.traefik.rules import Match, Untranslatable, matchers_of, parse_rule
 from manor.compose.traefik.static_config import StaticConfig
 from manor.compose.traefik.sticky import sticky_option
 from manor.config.errors import Position
@@ -48,24 +48,22 @@ class Translated:
 
 
 class Routers:
-    """The labels of the services that Traefik would expose."""
+    """The labels of some of a project's services."""
 
-    def __init__(self, project: Project, config: StaticConfig, diagnostics: Diagnostics) -> None:
+    def __init__(self, project: Project, names: Iterable[str], config: StaticConfig, diagnostics: Diagnostics) -> None:
         self._config = config
         self._diagnostics = diagnostics
-        self._sections: dict[str, dict[str, Section]] = {"routers": {}, "services": {}, "middlewares": {}}
-        for name, service in project.data["services"].items():
-            labels = labels_of(service)
-            enable = next((value for key, (_, value) in labels.items() if key.lower() == "traefik.enable"), None)
-            if is_true(enable or config.provider_option("exposedbydefault") or "true"):
-                for key, (path, value) in labels.items():
-                    self._add(name, key, value, project.at("services", name, *path))
+        self.sections: dict[str, dict[str, Section]] = {"routers": {}, "services": {}, "middlewares": {}}
+        for name in names:
+            for key, (path, value) in labels_of(project.data["services"][name]).items():
+                self._add(name, key, value, project.at("services", name, *path))
+        self.middlewares = {name: section.options for name, section in self.sections["middlewares"].items()}
 
     def _add(self, owner: str, key: str, value: str, at: Position) -> None:
         if match := re.fullmatch(r"(?i)traefik\.http\.(routers|services|middlewares)\.([^.]+)\.(.+)", key):
             kind = match[1].lower()
             option = match[3]
-            section = self._sections[kind].setdefault(match[2].lower(), Section(owner, at))
+            section = self.sections[kind].setdefault(match[2].lower(), Section(owner, at))
             option = option if kind == "middlewares" else option.lower()
             if section.options.setdefault(option, value) != value or (kind != "middlewares" and section.owner != owner):
                 self._diagnostics.error(at, f"`{match[2]}` is also defined on `{section.owner}`; rename one of them")
@@ -81,7 +79,7 @@ class Routers:
         """
         translated: list[Translated] = []
         secure: list[Match] = []
-        for router in sorted(self._sections["routers"].values(), key=self._is_plain):
+        for router in sorted(self.sections["routers"].values(), key=self._is_plain):
             try:
                 routes = list(self._translate(router, secure if self._is_plain(router) else []))
             except Untranslatable as error:
@@ -90,18 +88,18 @@ class Routers:
             translated += routes
             if not self._is_plain(router):
                 secure += [route.match for route in routes]
-        self._warn_of_default_rules()
+        self._report_default_rules()
         return [route for route in translated if not self._is_shadowed(route, translated)]
 
-    def _warn_of_default_rules(self) -> None:
-        """Warn of each service without a router, for which Traefik would have generated one."""
-        routers = self._sections["routers"].values()
+    def _report_default_rules(self) -> None:
+        """Report each service without a router, for which Traefik would have generated one."""
+        routers = self.sections["routers"].values()
         owners = {self._config.service, *(router.owner for router in routers)}
         named = {router.options.get("service", "").partition("@")[0].lower() for router in routers}
-        for name, section in self._sections["services"].items():
+        for name, section in self.sections["services"].items():
             if section.owner not in owners and name not in named:
                 cause = f"`{section.owner}` gets no route, since Traefik's default rule is not translated"
-                self._diagnostics.warn(section.at, f"{cause}; add a router with a `rule`")
+                self._diagnostics.hazard(section.at, cause, "add a router with a `rule`, or remove these labels")
 
     def _entry_points(self, router: Section) -> list[str]:
         return items(router.options.get("entrypoints", "").lower()) or list(self._config.public_ports)
@@ -109,27 +107,43 @@ class Routers:
     def _is_plain(self, router: Section) -> bool:
         return all(self._config.public_ports.get(name) != 443 for name in self._entry_points(router))
 
-    def _ends_in_traefik(self, router: Section) -> bool:
-        named = router.options.get("service", "")
-        owner = self._sections["services"].get(named.partition("@")[0].lower(), router).owner
-        return named.endswith("@internal") or owner == self._config.service
+    def public_entry_points(self, router: Section) -> list[str]:
+        return [name for name in self._entry_points(router) if name in self._config.public_ports]
+
+    def has_tls_options(self, router: Section) -> bool:
+        keys = (f"entrypoints.{name}.http.tls.options" for name in self.public_entry_points(router))
+        return bool({router.options.get("tls.options"), *map(self._config.options.get, keys)} - {None, "default"})
+
+    def middlewares_of(self, router: Section) -> str:
+        """Return the names of its entry points' middlewares and then of its own, as a label lists them."""
+        inherited = dict.fromkeys(map(self._config.middlewares_of, self.public_entry_points(router)))
+        return ",".join([*inherited, router.options.get("middlewares", "")])
+
+    def owner_of_destination(self, router: Section) -> str:
+        named = router.options.get("service", "").partition("@")[0].lower()
+        return self.sections["services"].get(named, router).owner
+
+    def ends_in_traefik(self, router: Section) -> bool:
+        is_internal = router.options.get("service", "").endswith("@internal")
+        return is_internal or self.owner_of_destination(router) == self._config.service
+
+    def hides_requests(self, router: Section) -> bool:
+        """Return whether a router keeps a part of a host's requests from the service that gets the rest."""
+        is_partial = matchers_of(router.options.get("rule", "")) - {"host", "hostheader", "hostregexp"}
+        return bool(is_partial) and self.ends_in_traefik(router) and router.options.get("service") != "api@internal"
 
     def _translate(self, router: Section, secure: list[Match]) -> Iterator[Translated]:
         options = router.options
-        static = self._config.options
-        if self._ends_in_traefik(router):
-            if "path" in options.get("rule", "").lower() and options.get("service") != "api@internal":
-                raise Untranslatable("this router may hide a path of a service; write it in `x-manor.routes`")
+        if self.hides_requests(router):
+            raise Untranslatable("this router may hide a path of a service; write it in `x-manor.routes`")
+        if self.ends_in_traefik(router):
             self._diagnostics.warn(router.at, "this router leads to Traefik itself, and is left out")
             return
-        entry_points = [name for name in self._entry_points(router) if name in self._config.public_ports]
-        if not entry_points:
+        if not self.public_entry_points(router):
             public = next(iter(self._config.public_ports), None)
             remedy = f"use one on port 80 or 443, such as `{public}`" if public else "publish it on port 80 or 443"
             raise Untranslatable(f"this router's entry point may be internal; {remedy}")
-        names = [static.get(f"entrypoints.{name}.http.middlewares", "") for name in entry_points]
-        tls_options = {static.get(f"entrypoints.{name}.http.tls.options") for name in entry_points}
-        if {options.get("tls.options"), *tls_options} - {None, "default"}:
+        if self.has_tls_options(router):
             raise Untranslatable("`tls.options` may require client certificates, which routes cannot; remove it")
         for key in options:
             if not re.match(r"(rule|rulesyntax|entrypoints|middlewares|service|priority)$|tls\b|observability", key):
@@ -139,9 +153,8 @@ class Routers:
         if not re.fullmatch("-?[0-9]{1,19}", priority):
             raise Untranslatable("the router's `priority` is not a number; correct it")
         matches = [match for match in parse_rule(rule) if match not in secure]
-        defined = {name: section.options for name, section in self._sections["middlewares"].items()}
-        listed = ",".join([*dict.fromkeys(names), options.get("middlewares", "")])
-        chain = list(islice(middlewares.expand(listed, defined), MIDDLEWARES_MAX + 1)) if matches else []
+        expanded = middlewares.expand(self.middlewares_of(router), self.middlewares)
+        chain = list(islice(expanded, MIDDLEWARES_MAX + 1)) if matches else []
         if len(chain) > MIDDLEWARES_MAX:
             raise Untranslatable(f"the router has more than {MIDDLEWARES_MAX} middlewares; shorten its chains")
         if self._is_plain(router) and any(kind == "redirectscheme" for kind, _ in chain):
@@ -159,7 +172,7 @@ class Routers:
             yield Translated(service, match, int(priority) or len(rule), route, router.at)
 
     def _destination(self, router: Section) -> tuple[str, Data]:
-        services = self._sections["services"]
+        services = self.sections["services"]
         named = re.sub("@(docker|swarm)$", "", router.options.get("service", "").lower())
         own = [name for name, section in services.items() if section.owner == router.owner]
         if not named and not own:

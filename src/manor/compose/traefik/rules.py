@@ -43,6 +43,11 @@ def parse_rule(rule: str) -> list[Match]:
     return list(dict.fromkeys(matches))
 
 
+def matchers_of(rule: str) -> set[str]:
+    """Return the names of a rule's matchers in lower case, and `!` if it negates one."""
+    return set(re.findall(r"\w+|!", re.sub(_TEXT, "", rule).lower()))
+
+
 def _any_of(tokens: list[str]) -> list[Match]:
     matches = _all_of(tokens)
     while tokens[-1:] == ["||"]:

@@ -6,16 +6,21 @@ import re
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 import yaml
 
-from manor.compose.parser.model import Project
+from manor.compose.parser.model import Data, Project
 from manor.compose.spec import ServiceSpec
+from manor.compose.traefik.labels import all_labels
+from manor.compose.traefik.middlewares import is_true
 from manor.compose.traefik.rules import Untranslatable
 
 _USUAL_ENTRY_POINTS: Final = {"web": 80, "http": 80, "websecure": 443, "web-secure": 443, "https": 443}
+_SUFFIXES: Final = (".yml", ".yaml", ".toml")
+_KNOWN_PROVIDERS: Final = ("docker", "swarm", "file", "providersthrottleduration")
+_LABEL_CONSTRAINT: Final = re.compile(r"""\s*Label\(\s*[`"]([^`"]*)[`"]\s*,\s*[`"]([^`"]*)[`"]\s*\)\s*""")
 
 
 @dataclass(frozen=True)
@@ -28,6 +33,19 @@ class StaticConfig:
 
     def provider_option(self, name: str) -> str | None:
         return self.options.get(f"providers.docker.{name}") or self.options.get(f"providers.swarm.{name}")
+
+    def middlewares_of(self, entry_point: str) -> str:
+        """Return an entry point's middlewares as a label lists them. An option may also give one, with its index."""
+        prefix = f"entrypoints.{entry_point}.http.middlewares"
+        return ",".join(value for key, value in self.options.items() if key.startswith(prefix))
+
+    def exposes(self, service: Data) -> bool:
+        """Return whether Traefik would read a service's labels."""
+        labels = {key.lower(): value for key, (_, value) in all_labels(service).items()}
+        constraint = _LABEL_CONSTRAINT.fullmatch(self.provider_option("constraints") or "")
+        if constraint and labels.get(constraint[1].lower()) != constraint[2]:
+            return False
+        return is_true(labels.get("traefik.enable") or self.provider_option("exposedbydefault") or "true")
 
 
 def find_traefik(project: Project) -> str | None:
@@ -45,17 +63,19 @@ def read_static_config(name: str, spec: ServiceSpec) -> StaticConfig:
     variables = {key.lower(): value for key, value in spec.variables.items() if key.startswith("TRAEFIK_")}
     options = {key.removeprefix("traefik_").replace("_", "."): value for key, value in variables.items()}
     for key, value in re.findall(r"(?m)^--([^=\n]+)(?:[=\n](?!--)(.*))?", "\n".join(spec.command or ())):
-        options[key.lower()] = value or "true"
+        is_repeated_list = key.lower().endswith(".middlewares") and key.lower() in options
+        options[key.lower()] = f"{options[key.lower()]},{value}" if is_repeated_list else value or "true"
     named = Path(options.get("configfile", "")).name
     if spec.configs:
         raise Untranslatable("Traefik's `configs` may restrict access, and are not read; mount them as files")
     try:
-        for mount in (mount for mount in spec.volumes if mount.type == "bind"):
-            source = Path(mount.source)
-            files = {file: file.name for file in source.glob("*")} or {source: Path(mount.target).name}
-            for file, target in files.items():
-                if target.endswith((".yml", ".yaml", ".toml")):
-                    options |= _read(file, target, is_static=target == named or Path(target).stem == "traefik")
+        files = {target: file for target, file in _mounted_files(spec) if target.suffix in _SUFFIXES}
+        static = [target for target in files if target.name == named or target.stem == "traefik"]
+        for target in static:
+            options |= _read(files[target], target)
+        if not static and (named or _may_hide_config(spec, options)):
+            raise Untranslatable("its file may restrict access, but is not mounted from this computer")
+        _check_providers(options, spec)
     except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
         cause = str(error).splitlines()[0]
         raise Untranslatable(f"cannot translate Traefik's configuration: {cause}; fix or remove it") from error
@@ -71,13 +91,55 @@ def read_static_config(name: str, spec: ServiceSpec) -> StaticConfig:
     return StaticConfig(name, options, ports)
 
 
-def _read(file: Path, name: str, *, is_static: bool) -> dict[str, str]:
+def _mounted_files(spec: ServiceSpec) -> Iterator[tuple[PurePosixPath, Path]]:
+    """Yield each mounted file, and each entry of a mounted directory, after its path in the container."""
+    for mount in (mount for mount in spec.volumes if mount.type == "bind"):
+        source = Path(mount.source)
+        for file in [source] if source.is_file() else source.glob("*"):
+            yield PurePosixPath(mount.target, file.relative_to(source)), file
+
+
+def _may_hide_config(spec: ServiceSpec, options: dict[str, str]) -> bool:
+    """Return whether a mount that cannot be read may have the configuration."""
+    targets = (PurePosixPath(mount.target) for mount in spec.volumes)
+    has_entry_points = any(key.startswith("entrypoints.") for key in options)
+    return any(target.stem == "traefik" and (target.suffix in _SUFFIXES or not has_entry_points) for target in targets)
+
+
+def _check_providers(options: dict[str, str], spec: ServiceSpec) -> None:
+    """Refuse the routers that are not in labels, since one of them may protect a path of a service."""
+    for key, value in options.items():
+        if key.startswith("providers.") and key.split(".")[1] not in _KNOWN_PROVIDERS:
+            raise Untranslatable(f"the routers of `{key}` may restrict access, and are not read")
+        if key.endswith(".constraints") and value and not _LABEL_CONSTRAINT.fullmatch(value):
+            raise Untranslatable("`constraints` may hide a service, and is more than one `Label`")
+        if key in ("providers.file.filename", "providers.file.directory"):
+            _check_file_provider(PurePosixPath("/", value), spec)
+
+
+def _check_file_provider(path: PurePosixPath, spec: ServiceSpec) -> None:
+    files = {}
+    for mount in (mount for mount in spec.volumes if mount.type == "bind"):
+        target = PurePosixPath(mount.target)
+        inner = max(path, target, key=lambda one: len(one.parts))
+        if inner.is_relative_to(path) and inner.is_relative_to(target):
+            source = Path(mount.source, inner.relative_to(target))
+            if source.exists():
+                files |= {inner / file.relative_to(source): file for file in (source, *source.rglob("*"))}
+    if not files:
+        raise Untranslatable(f"the file provider may restrict access, but {path} is not mounted from this computer")
+    for target, file in files.items():
+        dynamic = _read(file, target) if target.suffix in _SUFFIXES and file.is_file() else {}
+        for key, value in dynamic.items():
+            if re.fullmatch(r"(http|tcp|udp)\.routers\..+\.service", key) and value != "api@internal":
+                raise Untranslatable(f"{file.name} has a router, which only labels or `x-manor.routes` can have")
+
+
+def _read(file: Path, target: PurePosixPath) -> dict[str, str]:
     text = file.read_text(encoding="utf-8-sig")
     if "clientauth" in text.lower():
-        raise ValueError(f"{file.name} asks for client certificates")
-    if not is_static:
-        return {}
-    return dict(_flatten(tomllib.loads(text) if name.endswith(".toml") else yaml.safe_load(text), ""))
+        raise Untranslatable(f"{file.name} asks for client certificates")
+    return dict(_flatten(tomllib.loads(text) if target.suffix == ".toml" else yaml.safe_load(text), ""))
 
 
 def _flatten(value: Any, key: str) -> Iterator[tuple[str, str]]:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from manor.compose.access_labels import has_open_route, is_protected_by_routes
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.traefik.labels import has_routers, labels_of
+from manor.compose.traefik.restrictions import find_restricted, find_unused
 from manor.compose.traefik.routers import Routers
 from manor.compose.traefik.rules import Untranslatable
 from manor.compose.traefik.static_config import StaticConfig, find_traefik, read_static_config
@@ -16,7 +18,7 @@ def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics
     """Return the project to compile. One that has its own domains or proxy, and no Traefik to leave out, stays."""
     services = project.data["services"]
     traefik = find_traefik(project)
-    if not has_routers(project) or (traefik is None and _routes_by_itself(project)):
+    if not has_routers(project):
         return project
     config = StaticConfig()
     if traefik is not None:
@@ -27,10 +29,13 @@ def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics
             diagnostics.error(at, str(error))
             diagnostics.raise_errors()
         diagnostics.warn(at, f"`{traefik}` is left out: manor's ingress serves the routes of Traefik's labels")
-        if any(key.startswith("providers.file") for key in config.options):
-            diagnostics.warn(at, "the routers of Traefik's file provider are not read; write them in `x-manor.routes`")
+    is_translated = traefik is not None or not _routes_by_itself(project)
+    _refuse_lost_restrictions(project, config, diagnostics, is_translated=is_translated)
+    if not is_translated:
+        return project
     routes: dict[str, list[Data]] = {}
-    for translated in Routers(project, config, diagnostics).translate():
+    exposed = [name for name, service in services.items() if config.exposes(service)]
+    for translated in Routers(project, exposed, config, diagnostics).translate():
         if translated.route not in routes.setdefault(translated.service, []):
             routes[translated.service].append(translated.route)
     kept = {name: _rewrite(data, routes.get(name, []), traefik) for name, data in services.items() if name != traefik}
@@ -40,6 +45,26 @@ def translate_traefik(project: Project, target: Target, diagnostics: Diagnostics
             diagnostics.warn(project.at("networks", key), f"`{key}` is Traefik's network, so it is not shared")
             networks[key] = {"name": f"{project.name}_{key}"}
     return replace(project, data=project.data | {"services": kept, "networks": networks})
+
+
+def _refuse_lost_restrictions(
+    project: Project, config: StaticConfig, diagnostics: Diagnostics, *, is_translated: bool
+) -> None:
+    """Refuse a restriction that `x-manor` leads past, or that nothing takes the place of."""
+    services = project.data["services"]
+    routers = Routers(project, services, config, Diagnostics())
+    for name, at in find_restricted(routers):
+        service = services[name]
+        cause = f"this router may restrict access to `{name}`"
+        remedy = "write `basic-auth` or `allow` in `x-manor.routes`, and remove the labels"
+        if has_open_route(service):
+            diagnostics.error(at, f"{cause}, but its `x-manor` serves it to everyone; {remedy}")
+        elif not is_translated and config.exposes(service) and not is_protected_by_routes(service):
+            diagnostics.error(at, f"{cause}, but beside `domains` or a proxy on port 80 or 443 it is unused; {remedy}")
+    for name, section in find_unused(routers) if config.service is None else ():
+        if not is_protected_by_routes(services[section.owner]):
+            cause = f"no router has the middleware `{name[:60]}`, and manor cannot see whether an entry point does"
+            diagnostics.hazard(section.at, cause, "add it to a router's `middlewares`, or remove it")
 
 
 def _routes_by_itself(project: Project) -> bool:
@@ -55,9 +80,8 @@ def _routes_by_itself(project: Project) -> bool:
 def _rewrite(service: Data, routes: list[Data], traefik: str | None) -> Data:
     rewritten = dict(service)
     translated = labels_of(service)
-    if "deploy" in service:
-        rewritten["deploy"] = dict(service["deploy"] or {})
-    for section in (rewritten, rewritten.get("deploy", {})):
+    rewritten |= {key: dict(service[key] or {}) for key in ("build", "deploy") if key in service}
+    for section in (rewritten, rewritten.get("build", {}), rewritten.get("deploy", {})):
         if section.get("labels"):
             section["labels"] = {key: value for key, value in section["labels"].items() if key not in translated}
     if "depends_on" in service:
