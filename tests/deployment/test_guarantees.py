@@ -23,7 +23,7 @@ class Shop:
         self._directory = directory
 
     def deploy(self, image, options="", top_level="", *, dry_run=False, follow=False):
-        text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{uploads: }}\n{top_level}"
+        text = f"services: {{web: {{image: app, expose: [80], {options}}}}}\nvolumes: {{uploads: }}\n{top_level}"
         self.release = unbuilt_release(self._directory, text, image)
         lines = []
         session = Session(

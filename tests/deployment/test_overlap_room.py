@@ -29,7 +29,7 @@ WARNING = "warning: shop/web is updated stop-first, because no node has room for
 def test_an_update_needs_no_spare_room(tmp_path, monkeypatch, options, overlaps, is_warned):
     cluster = PlannedCluster(tmp_path / "runtime", is_written=False, is_database=False)
     monkeypatch.setattr(upload, "deliver_all", cluster.deliver_all)
-    text = f"services: {{web: {{image: app, {options}}}}}\nvolumes: {{data: }}"
+    text = f"services: {{web: {{image: app, expose: [80], {options}}}}}\nvolumes: {{data: }}"
     for image in ("v1", "v2"):
         lines = []
         session = Session(Connection(cluster), CallbackDisplay(lines.append), Cluster("live", tmp_path, ClusterFile()))

@@ -37,6 +37,7 @@ class ProjectState(Struct, frozen=True, kw_only=True):
     instances: Mapping[str, int] = {}
     manual_counts: Mapping[str, int | None] = {}
     databases: Mapping[str, str] = {}  # service -> the volume on which a node has seen it run a database
+    listening: Mapping[str, bool] = {}  # service -> whether a node has seen it open a TCP port
     without_data: tuple[str, ...] = ()  # the services whose present settings make them start empty
     stores: Mapping[str, list[Store]] = {}  # service -> what its database servers were seen to use
     volumes: frozenset[str] = frozenset()  # those that exist
@@ -68,6 +69,7 @@ def read_state(
         instances={name: service.wanted for name, service in services.items()},
         manual_counts={name: service.manual_count for name, service in services.items()},
         databases=scheduled.databases if scheduled else {},
+        listening=scheduled.listening if scheduled else {},
         without_data=tuple(scheduled.without_data) if scheduled else (),
         stores=scheduled.used_stores() if scheduled else {},
         volumes=_existing_volumes(view, sandbox),
@@ -127,5 +129,9 @@ def facts_of(state: ProjectState) -> ClusterFacts:
     from manor.model.views.guarantees import ClusterFacts  # a deployment without a change does without it
 
     return ClusterFacts(
-        nodes=state.nodes, pins=state.pins, databases=state.databases, manual_counts=state.manual_counts
+        nodes=state.nodes,
+        pins=state.pins,
+        databases=state.databases,
+        listening=state.listening,
+        manual_counts=state.manual_counts,
     )

@@ -170,7 +170,7 @@ class Daemon(_Options, frozen=True, kw_only=True):
     resources: Resources | None = None
     variables: dict[str, str] = {}
     ports: dict[Name, Ports] = {}
-    update_order: Literal["start-first", "stop-first"] | None = None  # None: stop-first if it can write to a volume
+    update_order: Literal["start-first", "stop-first"] | None = None  # None: see `pause_cause` in rules/pacing.py
     volumes: tuple[Name, ...] = ()
     listen: tuple[ListenPort, ...] | None = None  # None: the ports that its container config exposes
     aliases: tuple[HostName, ...] = ()

@@ -434,6 +434,7 @@ class RoleState(_State, kw_only=True):
     auto_update: tuple[bool, int] | None = None
     overrides: dict[str, Override] = {}
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
+    listening: dict[str, bool] = {}  # daemon -> whether it was seen to open a TCP port
     stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
     empty_permission: EmptyPermission | None = None
     without_data: list[str] = []  # the daemons of the current version that were refused for starting empty

@@ -58,7 +58,7 @@ GATEWAY = ("extra_hosts: ['host.docker.internal:host-gateway']", "")
 
 
 def compose(options, rest):
-    return f"services:\n  web: {{image: app, {options}}}\n{rest}"
+    return f"services:\n  web: {{image: app, expose: [80], {options}}}\n{rest}"
 
 
 def cluster(nodes=3, **facts):
@@ -310,8 +310,9 @@ def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     first = promised(release, Topic.NODE_FAILURE)
     assert first.detail == "the project depends on 1 node\nvolumes keep db, nginx and web on one node"
     hosts = {"shop/data": "node1", "shop/uploads": "node2"}
+    listening = {name: name != "worker" for name in release["daemons"]}
     pins = {key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()}
-    facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins)
+    facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins, listening=listening)
     text = "\n".join(describe_guarantees("shop", find_guarantees(ReleaseSpec.read(release), facts)))
     assert text in (DOCS / "reference/guarantees.md").read_text(), text
 

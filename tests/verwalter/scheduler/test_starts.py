@@ -576,7 +576,7 @@ def test_a_wrong_port_on_a_volume_is_evidence_unless_it_may_serve_an_upgrade(pla
 
 def test_an_instance_that_has_crashed_must_outlast_its_earlier_runs(play):
     report_for(play, "web2", crashed_after_ms=20_000, restarts=2)
-    update(play, "v2", web={"image": "web2", "named_ports": []})
+    update(play, "v2", web={"image": "web2", "named_ports": ["80/tcp"]})
     assert role(after(play, 0.5))["update"]["waits_for"] == "web of v2 to stay up"
     assert "web" in images(play)
     assert role(after(play, 0.4))["version"] == "v2"

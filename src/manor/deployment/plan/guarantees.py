@@ -105,8 +105,9 @@ def _list(guarantees: Sequence[Guarantee], all_services: Collection[str] = ()) -
             yield from (f"  {'':{width}}    {line}" for line in text.splitlines())
 
 
-def summarize_guarantees(state: ProjectState, release: ReleaseSpec, guarantees: Sequence[Guarantee]) -> list[str]:
+def summarize_guarantees(state: ProjectState, release: ReleaseSpec) -> list[str]:
     """Return one sentence each about updates, bad releases and data."""
+    guarantees = find_guarantees(release, facts_of(state))
     return [
         f"Updates: {'; '.join(_summarize_updates(guarantees))}.",
         f"Bad releases: {_summarize_bad_releases(guarantees)}.",

@@ -209,6 +209,7 @@ def _forecast(state: ProjectState, old: _Contents, new: _Contents) -> RoleRound:
         {"old": old.release, "new": new.release},
         state.pins,
         state.databases,
+        state.listening,
     )
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
 from manor.config.errors import visible
@@ -84,7 +86,10 @@ def summarize_first_deployments(session: Session, changes: Sequence[Change], pla
         if plan.guarantees and change.built is not None and not has_served:
             from manor.deployment.plan.guarantees import summarize_guarantees
 
-            for line in summarize_guarantees(state, change.built.spec, plan.guarantees):
+            # Only the running instances have shown which services listen.
+            scheduled = fetch_schedule(session.connection).state_of(state.name)
+            state = replace(state, listening=scheduled.listening if scheduled else {})
+            for line in summarize_guarantees(state, change.built.spec):
                 session.display.say(visible(line))
 
 

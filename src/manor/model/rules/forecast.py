@@ -32,11 +32,15 @@ def role_without_nodes(
 
 
 def forecast_role(
-    name: str, release: ReleaseSpec, pins: Mapping[str, VolumePin], databases: Mapping[str, str]
+    name: str,
+    release: ReleaseSpec,
+    pins: Mapping[str, VolumePin],
+    databases: Mapping[str, str],
+    listening: Mapping[str, bool],
 ) -> RoleRound:
     """Return the role as it will be once it runs a release. Raises ConfigError."""
     version = "v0"
-    state = RoleState(version=version, version_ts=0, slots={}, databases=dict(databases))
+    state = RoleState(version=version, version_ts=0, slots={}, databases=dict(databases), listening=dict(listening))
     role = role_without_nodes(name, Role(), state, {version: release}, pins)
     role.state.slots[role.state.slot] = role.new_slot(version)
     role.refresh_role()
@@ -59,6 +63,7 @@ def forecast_update(
     releases: Mapping[str, ReleaseSpec],
     pins: Mapping[str, VolumePin],
     databases: Mapping[str, str],
+    listening: Mapping[str, bool],
 ) -> RoleRound:
     """Return the role as it will be during an update. `declaration` has the daemons of both slots."""
     state = RoleState(
@@ -67,5 +72,6 @@ def forecast_update(
         slots={"a": source, "b": target},
         update=Update(id="forecast", source="a", target="b", started_ts=0),
         databases=dict(databases),
+        listening=dict(listening),
     )
     return role_without_nodes(name, declaration, state, releases, pins)

@@ -11,6 +11,7 @@ from manor.model.rules.handover import awaits_successor
 from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, successors
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.rules.workers import is_worker
 
 
 class Order(Enum):
@@ -25,6 +26,7 @@ class PauseCause(Enum):
     DECLARED = "its update order is `stop-first`"
     WRITES_VOLUME = "it can write to a volume"
     RESTART_STRATEGY = "the update strategy is `restart`"
+    WORKER = "nothing connects to it"
 
 
 def writable_volumes(role: RoleRound, daemon: str) -> list[str]:
@@ -54,7 +56,9 @@ def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
         return PauseCause.DECLARED if declared == "stop-first" else None
     if writable_volumes(role, daemon):
         return PauseCause.WRITES_VOLUME
-    return PauseCause.RESTART_STRATEGY if role.declaration.update.strategy == "restart" else None
+    if role.declaration.update.strategy == "restart":
+        return PauseCause.RESTART_STRATEGY
+    return PauseCause.WORKER if is_worker(role, daemon) else None
 
 
 def update_order(role: RoleRound, daemon: str) -> Order:
@@ -69,13 +73,18 @@ def stops_first(role: RoleRound, daemon: str) -> bool:
     return pause_cause(role, daemon) is not None
 
 
+def keeps_clients_waiting(role: RoleRound, daemon: str) -> bool:
+    """Return whether requests may wait between the daemon's stop and its start."""
+    return pause_cause(role, daemon) not in (None, PauseCause.WORKER)
+
+
 def batch_size(role: RoleRound, daemon: str, wanted: int) -> int:
     """Return how many instances are replaced at a time.
 
     A bad release is replaced all at once, unless the role limits its batches or the daemon would be down.
     """
     batch = role.declaration.update.batch
-    is_urgent = role.is_leaving_bad_release and batch == Update().batch and not stops_first(role, daemon)
+    is_urgent = role.is_leaving_bad_release and batch == Update().batch and not keeps_clients_waiting(role, daemon)
     return wanted if is_urgent else batch.of(wanted)
 
 

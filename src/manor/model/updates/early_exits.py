@@ -8,7 +8,8 @@ One exit is enough, except:
 - An instance may restart `RESTARTS_MAX` times if it has served. So may one that can be upgrading its data, if it is a
   database or has run for longer than connections wait.
 
-Only a release with `named_ports` is judged here. `health_query.py` judges the others, and the daemons that overlap.
+Only a release with `named_ports` is judged here. `health_query.py` judges the others, workers, and the daemons that
+overlap.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from manor.model.reports import Instance
 from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.nodes import COMPLETED
-from manor.model.rules.pacing import stops_first
+from manor.model.rules.pacing import keeps_clients_waiting
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports, may_convert_data
@@ -69,7 +70,8 @@ def _is_judged(role: RoleRound, update: Update, daemon: str) -> bool:
     before = role.state.slots[update.source].daemons.get(daemon)
     if before is None or before == role.state.slots[update.target].daemons[daemon]:
         return False
-    return awaits_availability(role, daemon) and stops_first(role, daemon) and not role.placed(daemon, update.source)
+    is_paused = keeps_clients_waiting(role, daemon) and not role.placed(daemon, update.source)
+    return is_paused and awaits_availability(role, daemon)
 
 
 def _ignorable_starts(role: RoleRound, update: Update, daemon: str) -> int:

@@ -5,6 +5,7 @@ No I/O. The outcomes come from the scheduler's own rules; this module adds the r
 
 from __future__ import annotations
 
+import dataclasses
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
@@ -91,6 +92,7 @@ class ClusterFacts(Struct, frozen=True, kw_only=True):
     nodes: Mapping[str, NodeInfo] = {}
     pins: Mapping[str, VolumePin] = {}
     databases: Mapping[str, str] = {}  # service -> its database's volume
+    listening: Mapping[str, bool] = {}  # service -> whether it was seen to open a TCP port
     manual_counts: Mapping[str, int | None] = {}
 
     @property
@@ -153,7 +155,7 @@ def _read_project(release: ReleaseSpec, facts: ClusterFacts) -> _Project | None:
     mounts = release.service_mounts
     databases = {**_expected_databases(mounts), **facts.databases}
     try:
-        role = forecast_role(section.name, version, facts.pins, databases)
+        role = forecast_role(section.name, version, facts.pins, databases, facts.listening)
     except ConfigError:  # a newer manor has deployed it
         return None
     return _Project(role, section, mounts, facts)
@@ -180,10 +182,7 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def doubled_workers(self) -> list[str]:
-        """The single workers whose old and new instances run together during an update.
-
-        Ports do not tell a worker from a server, because the two often share an image.
-        """
+        """The single services that overlap in an update, although their port may only serve a check or metrics."""
         daemons = self.role.declaration.daemons
         servers = {name for name, daemon in daemons.items() if daemon.domains or daemon.routes or daemon.publish}
         servers.update(*(daemon.after for daemon in daemons.values()))
@@ -197,17 +196,29 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             if self.doubled_workers:
                 workers = join_names([f"`{name}`" for name in self.doubled_workers], "or")
                 remedy = f"if only one {workers} may run at a time: {STOP_FIRST}"
-            return _Outcome(Effect.OVERLAP, "the new instance starts before the old one stops", remedy)
+            detail = "the new instance starts before the old one stops"
+            if self._may_be_worker(service):
+                detail += "\nunless it opens no port: then the old one stops first"
+            return _Outcome(Effect.OVERLAP, detail, remedy)
         reason, remedy = self._why_stopped_first(service)
         count = self._count(service)
         is_batched = pacing.update_order(role, service) is pacing.Order.STOP_FIRST
         if is_batched and pacing.batch_size(role, service, count) < count:
             return _Outcome(Effect.IN_TURN, reason, remedy)
+        if not pacing.keeps_clients_waiting(role, service):
+            return _Outcome(Effect.PAUSE, reason, remedy)
         max_wait_s = role.releases.usable[role.state.version].max_wait_s
         if not max_wait_s or service in self.section.host_network:  # whose clients bypass the service map
             return _Outcome(Effect.PAUSE, f"{reason}\nnew connections fail", remedy)
         detail = f"{reason}\nnew connections wait up to {max_wait_s} s\n{self._describe_failed_start(service)}"
         return _Outcome(Effect.PAUSE, detail, remedy, max_wait_s=max_wait_s)
+
+    def _may_be_worker(self, service: str) -> bool:
+        """Return whether a service has yet to run, and would stop first if it then opened no port."""
+        if service in self.facts.listening:
+            return False
+        silent = replace(self.role.state, listening={service: False})
+        return pacing.stops_first(dataclasses.replace(self.role, state=silent), service)
 
     def _describe_failed_start(self, service: str) -> str:
         """Return what happens if a paused service's new instance does not become ready."""
@@ -239,6 +250,11 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
         if cause is pacing.PauseCause.WRITES_VOLUME:
             remedy = f"if two instances can share the files, as with uploads: {_START_FIRST}"
             return "the old instance stops first, because it writes to a volume", remedy
+        if cause is pacing.PauseCause.WORKER:
+            reason = "the old instance stops first, because nothing connects to it"
+            if service not in self.facts.listening:
+                reason += "\nunless it opens a port: then the new one starts first"
+            return reason, f"if two may run at a time: {_START_FIRST}"
         return "the old instance is set to stop first", ""
 
     def on_bad_release(self, _service: str) -> _Outcome:

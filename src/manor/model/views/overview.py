@@ -124,6 +124,7 @@ def _guarantees(name: str, cluster: ClusterServices, release: ReleaseSpec) -> li
         nodes=cluster.nodes,
         pins=cluster.schedule.pins,
         databases=state.databases,
+        listening=state.listening,
         manual_counts={service: override.count for service, override in state.overrides.items()},
     )
     return find_guarantees(release, facts)

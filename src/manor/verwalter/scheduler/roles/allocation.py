@@ -143,6 +143,8 @@ class Allocator:
             if self._may_return_home(role, request):
                 moving = {}
             placed = self._place_counted(role, key, request, moving)
+            if request.in_place and len(request.wanted) == 1 and request.locations[state.slot] is None:
+                self._stop_before_moving(role, request, role.placed(key, state.slot), placed)
             if self.rebalancer is not None:
                 self.rebalancer.restore(role, request, placed)
         is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < role.total(key)
@@ -187,15 +189,19 @@ class Allocator:
             return place(request, before, self.nodes, self.room, self.budget)
         settings, wanted = role.declaration.update, request.wanted[slot]
         staying = {host: count for host, count in before[slot].items() if host not in leaving}
+        ready = role.ready(key, slot, staying, since=role.state.version_ts)
         grows, shrinks = pacing.pace(
             wanted,
             sum(staying.values()),
             sum(leaving.values()),
             wanted,
-            role.ready(key, slot, staying, since=role.state.version_ts),
+            ready,
             surge=(settings.max_surge or settings.batch).of(wanted),
             unavailable=settings.max_unavailable.of(wanted),
         )
+        # Each extra instance would stop an old one, so the next batch waits until the last one is ready.
+        if request.in_place and ready + sum(leaving.values()) < wanted:
+            grows = min(grows, max(sum(staying.values()), wanted - shrinks))
         kept: Counts = {}
         for host, count in sorted(leaving.items()):
             kept[host] = min(count, shrinks - sum(kept.values()))
@@ -204,6 +210,36 @@ class Allocator:
             placed = place(replace(request, wanted={slot: grows}), {slot: staying}, self.nodes, self.room, self.budget)
         placed.slots[slot] |= {host: count for host, count in kept.items() if count}
         return placed
+
+    def _stop_before_moving(self, role: RoleRound, request: Request, before: Counts, placed: Placed) -> None:
+        """Keep a stop-first daemon within its count while instances change nodes.
+
+        An instance leaves a draining node only once placement has found another. It starts there after it has exited.
+        """
+        key, slot = request.daemon, role.state.slot
+        counts, wanted = placed.slots[slot], request.wanted[slot]
+        added = {host: count - before.get(host, 0) for host, count in counts.items() if count > before.get(host, 0)}
+        if not added:
+            return
+
+        def remove(candidates: Counts, total: int) -> None:
+            for host, count in sorted(candidates.items()):
+                removed = max(0, min(count, total))
+                total -= removed
+                self.room.take(host, request.needs[slot], -removed)
+                counts[host] -= removed
+                if not counts[host]:
+                    del counts[host]
+
+        draining = {host: count for host, count in counts.items() if self.nodes[host].mode == "drain"}
+        remove(draining, sum(counts.values()) - wanted)
+        alive = (host for host, node in self.nodes.items() if node.state != "dead")
+        running = sum(
+            max(before.get(host, 0), role.lingering(key, slot, host)) for host in alive if host in role.state.hosts
+        )
+        if (excess := running + sum(added.values()) - wanted) > 0:
+            remove(added, excess)
+            role.waits_for = role.waits_for or f"the old {key} to stop"
 
     @contextmanager
     def _without_evicting(self, *, is_needed: bool) -> Iterator[None]:

@@ -15,7 +15,7 @@ from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import MAX_WAIT_S
 from manor.model.responses import Phase
 from manor.model.role_state import Update
-from manor.model.rules.pacing import stops_first
+from manor.model.rules.pacing import keeps_clients_waiting
 from manor.model.rules.role import RoleRound
 from manor.model.updates.comparison import DataState, describe_rollback
 from manor.model.updates.data import survey_start
@@ -88,13 +88,13 @@ def _observe_slow_starts(role: RoleRound, update: Update) -> None:
 def _find_stage(role: RoleRound, update: Update, fault: Fault) -> Stage:
     """Return how far the update has come.
 
-    A worker that overlaps with its successor is left out: it is replaced long before a server is seen to fail.
+    A worker without a volume is left out: it is replaced long before a server is seen to fail.
     """
     if fault.kind is FaultKind.EMPTY_START:
         return Stage.STARTED_EMPTY
     replaced = (daemon for daemon in role.changed_daemons(update.source) if update.goals.get(daemon))
     stopped = (daemon for daemon in replaced if not role.placed(daemon, update.source))
-    if any(daemon in update.predecessors or stops_first(role, daemon) for daemon in stopped):
+    if any(daemon in update.predecessors or keeps_clients_waiting(role, daemon) for daemon in stopped):
         return Stage.OLD_STOPPED
     return Stage.BESIDE_OLD
 

@@ -2,6 +2,8 @@
 
 The extra instance of a move is taken out of the books before placement and put back after it. So placement never sees
 a surplus, and a move that is given up loses the new instance, never the old one.
+
+A worker has no extra instance. Its move only stops one, and placement starts it again on the emptiest node.
 """
 
 from __future__ import annotations
@@ -50,7 +52,8 @@ class Rebalancer:
             and all(_is_usable(self.nodes.get(host)) for host in (move.source, move.target))
         )
         on_target = {move.target: move.target_count}
-        if is_valid and has_started and _all_serve(role, move.daemon, on_target, since=move.started_ts):
+        has_arrived = has_started and _all_serve(role, move.daemon, on_target, since=move.started_ts)
+        if is_valid and (has_arrived or pacing.stops_first(role, move.daemon)):
             _remove_one(counts, move.source)
             role.say(f"{move.daemon}: moved an instance from {move.source} to {move.target}")
             return
@@ -101,7 +104,8 @@ class Rebalancer:
         for role, request in uneven:
             move = self._find(role, request, usable - plan.not_before.keys())
             counts = role.state.place[request.daemon][role.state.slot]
-            if move is not None and counts.keys() <= usable and _all_serve(role, move.daemon, counts):
+            is_whole = sum(counts.values()) == role.wanted.get(request.daemon) and counts.keys() <= usable
+            if move is not None and is_whole and _all_serve(role, move.daemon, counts):
                 plan.move = move
                 role.say(f"{move.daemon}: rebalancing from {move.source} to {move.target}")
                 wake(self.now + 1)
@@ -143,7 +147,7 @@ def _is_movable(role: RoleRound, daemon: str) -> bool:
     if not all(host in role.nodes and role.nodes[host].reports_host_writers for host in counts):
         return False
     writes_to_host = any(instance and instance.writes_to_host for instance in _reported(role, daemon, counts))
-    return not writes_to_host and not pacing.stops_first(role, daemon)
+    return not writes_to_host and not pacing.keeps_clients_waiting(role, daemon)
 
 
 def _all_serve(role: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:

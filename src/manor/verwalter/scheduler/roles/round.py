@@ -30,6 +30,7 @@ from manor.model.rules.one_writer import note_databases
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import describe_stabilization
+from manor.model.rules.workers import note_listening
 from manor.model.schedule import found_at
 from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
@@ -455,6 +456,7 @@ class _Round:
 
     def _advance(self, role: RoleRound) -> None:
         note_databases(role)
+        note_listening(role)
         note_stores(role)
         expire_permission(role)
         note_listeners(role)

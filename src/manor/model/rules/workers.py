@@ -1,0 +1,47 @@
+"""Tell a worker, which nothing connects to, from a server. Two of a worker would do its work twice.
+
+The Compose file cannot tell: a worker often shares a server's image and `expose`, and a server need declare no port.
+So the nodes' reports decide, once there are any.
+"""
+
+from __future__ import annotations
+
+from manor.model.rules.nodes import COMPLETED, READY
+from manor.model.rules.role import RoleRound
+from manor.model.rules.starts import instance_reports
+
+
+def note_listening(role: RoleRound) -> None:
+    """Record whether each daemon has opened a TCP port. That stays as it is while an update replaces the daemon."""
+    state = role.state
+    listening = {name: listens for name, listens in state.listening.items() if name in role.declaration.daemons}
+    for daemon in role.declaration.daemons:
+        slots = [name for name, slot in state.slots.items() if daemon in slot.daemons]
+        if len(slots) > 1 and not role.is_unchanged(daemon):
+            continue
+        # lithos looks for the ports of a container only if that has an address in the service network.
+        seen = [
+            instance.listening
+            for slot in slots
+            for _, instance in instance_reports(role, daemon, slot)
+            if instance.listening
+            or instance.state == COMPLETED
+            or (instance.state == READY and instance.overlay_address)
+        ]
+        if seen:
+            listening[daemon] = any(seen)
+    state.listening = listening
+
+
+def is_worker(role: RoleRound, daemon: str) -> bool:
+    """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
+    records = [record for slot in role.state.slots if (record := role.daemon_record(daemon, slot)) is not None]
+    if all(record.named_ports is None for record in records):
+        return False
+    daemons = role.declaration.daemons
+    declared = daemons[daemon]
+    ports = [port for record in records for port in (*(record.named_ports or ()), *record.exposed_ports)]
+    if declared.domains or declared.routes or declared.publish or any(port.endswith("/udp") for port in ports):
+        return False
+    is_needed = any(daemon in other.after for other in (*daemons.values(), *role.declaration.commands.values()))
+    return not role.state.listening.get(daemon, bool(ports) or is_needed)
