@@ -13,6 +13,7 @@ import pytest
 
 from manor.compose.passwords import hash_password
 from manor.model.ingress.maintenance import Maintenance
+from manor.model.ingress.proxies import TrustedProxies
 from manor.model.ingress.routes import declared_routes, grant, hide_from_old_leaders
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.runner import Nginx
@@ -114,6 +115,20 @@ def test_paths_redirects_headers_and_limits(ingress):
     assert response_headers(ingress, "a.shop.test").get_all("Strict-Transport-Security") == ["max-age=1"]
     assert ingress.request("shop.test", "/silent")[0] == 504
     assert ingress.request("shop.test", "/count") == (200, "1")
+
+
+@pytest.mark.parametrize("proxies", [(), ("127.0.0.1",)])
+def test_no_password_is_requested_over_http_while_a_certificate_is_awaited(proxies):
+    with Ingress() as ingress:
+        ingress.spawn(sys.executable, "-c", APPLICATION)
+        ingress.serve(SHOP, awaited_certificates=["shop.test"], proxies=TrustedProxies(sources=proxies))
+        wait_until(lambda: ingress.request("shop.test")[0] == 200)
+        plain, secure = ({"X-Forwarded-Proto": scheme} for scheme in ("http", "https"))
+        for headers in (plain, plain | LOGIN):
+            status, text = ingress.request("shop.test", "/admin", headers=headers)
+            assert (status, "needs HTTPS" in text) == (503, True)
+        assert ingress.request("shop.test", "/admin", headers=secure | LOGIN)[0] == (200 if proxies else 503)
+        assert ingress.request("staff.shop.test", "/tools", headers=plain)[0] == 401, "it will get no certificate"
 
 
 @pytest.mark.parametrize(

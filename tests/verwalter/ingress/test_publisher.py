@@ -1,6 +1,7 @@
 """What verwalter passes on from the ingress to the node's report."""
 
 import asyncio
+from types import SimpleNamespace
 
 import msgspec
 
@@ -29,3 +30,12 @@ def test_the_report_has_the_whole_status_of_the_ingress(tmp_path, monkeypatch):
     monkeypatch.setattr(publisher, "_plan", lambda _: (IngressPlan(routes=routes), []))
     schedule = Schedule({"network": {"ingress": msgspec.to_builtins(routes)}})
     assert asyncio.run(publisher._update(schedule)) == serving
+
+
+def test_the_plan_names_the_certificates_that_are_still_to_come(tmp_path):
+    routes = declared_routes("shop/web", {"domains": ["a.org:80", "b.org:80", "c.test:80"], "publish": ["81:80"]})
+    publisher = IngressPublisher(Settings(), tmp_path, Errors(), dict)
+    publisher.certificates = SimpleNamespace(
+        thumbprint=None, pem_for={"a.org": "pem"}.get, can_order=lambda domain: domain.endswith(".org")
+    )
+    assert publisher._with_certificates(IngressPlan(routes=routes)).awaited_certificates == ["b.org"]

@@ -224,7 +224,10 @@ def _report(
     for domain in dict.fromkeys(route.domain for route in report.served if route.domain):
         if (certificate := certificates.get(domain)) and certificate.not_after is None and certificate.source:
             cause = f"{certificate.error or 'its order has not finished'}; see `manor certificate list`"
-            report.warnings.append(f"{domain} has no certificate yet, so only http://{domain} works: {cause}")
+            effect = f"only http://{domain} works"
+            if any(route.domain == domain and route.options and route.options.basic_auth for route in routes):
+                effect = "its pages with a password respond with 503"
+            report.warnings.append(f"{domain} has no certificate yet, so {effect}: {cause}")
     report.warnings += [f"on {name_nodes(nodes)}, {text}" for text, nodes in survey.restrictions.items()]
     report.warnings += survey.warnings
     for target in closed_targets:

@@ -54,12 +54,12 @@ def parse_proxies(text: str) -> TrustedProxies:
 
 
 def client_directives(proxies: TrustedProxies) -> str:
-    """Return the directives that set `$remote_addr` and `$client_scheme`.
+    """Return the directives that set `$remote_addr`, `$client_scheme` and `$known_scheme`.
 
-    With proxies they also set `$known_scheme`, which is empty if a proxy does not send the scheme.
+    The last is empty if a proxy does not send the scheme.
     """
     if not (ranges := proxies.ranges()):
-        return 'map "" $client_scheme { default $scheme; }'
+        return 'map "" $client_scheme { default $scheme; } map "" $known_scheme { default $scheme; }'
     if proxies.proxy_protocol:  # such a proxy passes on the client's own headers
         header, scheme_map = "proxy_protocol", "$proxy_protocol_server_port $told_scheme { 80 http; 443 https; }"
     else:

@@ -52,9 +52,12 @@ class CertificateService:
         found = self.replica.state.certificate_for(domain)
         return None if found is None else found.key + found.chain
 
+    def can_order(self, domain: str) -> bool:
+        return policy.can_order(domain, self._settings)
+
     def is_automatic(self, domain: str) -> bool:
         is_wanted = domain in self.domains and self.replica.state.own_for(domain) is None
-        return is_wanted and policy.can_order(domain, self._settings)
+        return is_wanted and self.can_order(domain)
 
     def describe(self) -> list[CertificateInfo]:
         own = (name for name, added in self.replica.state.own.items() if added.names)

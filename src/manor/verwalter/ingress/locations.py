@@ -42,6 +42,11 @@ _ASSET_HEADERS: Final = {"Cache-Control": "max-age=300", "X-Content-Type-Options
 # Unlike a rewrite, a jump through `error_page` leaves the request as it is.
 _TO_ASSET: Final = 418
 _TO_BOTH: Final = 419
+# This is not logged, since a release must not be rolled back for the errors of its new password.
+_REFUSE_PLAIN_HTTP: Final = (
+    "if ($known_scheme = http) { access_log off; add_header Retry-After 60 always; "
+    'return 503 "This page has a password, so it needs HTTPS. Its certificate has not been issued yet.\\n"; }'
+)
 _SHOW_PAGE: Final = (
     "types { } default_type text/html; charset utf-8; "
     "add_header Retry-After 60 always; add_header Cache-Control no-store always;"
@@ -86,6 +91,8 @@ def domain_locations(
         shared = " ".join([*_access(options), *limits, *_response_headers(options)])
         proxied = " ".join([shared, _GZIP if options.compress else "", errors])
         checks = list(_path_checks(options, is_guarded=is_guarded))
+        if options.basic_auth and (route.domain in plan.awaited_certificates or route.domain in plan.certificates):
+            checks.append(_REFUSE_PLAIN_HTTP)
         if files and options.redirect is None and not is_in_maintenance:
             checks.append("recursive_error_pages on;")
             if route.service in plan.asset_services:

@@ -23,6 +23,7 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     release_addresses: dict[str, list[_Address]] = {}  # service -> those of its two releases, during an update
     asset_services: list[str] = []
     certificates: dict[str, str] = {}
+    awaited_certificates: list[str] = []  # the domains that have none, but for which one can be ordered
     maintenance: dict[str, Maintenance] = {}  # by role
     versions: dict[str, str] = {}  # service -> the `version` label of its metrics
     proxies: TrustedProxies = TrustedProxies()

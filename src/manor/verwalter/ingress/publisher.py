@@ -50,6 +50,8 @@ class CertificateSource(Protocol):
 
     def pem_for(self, domain: str) -> str | None: ...
 
+    def can_order(self, domain: str) -> bool: ...
+
 
 class AssetKeeping(Protocol):
     digests: dict[str, int]
@@ -231,7 +233,11 @@ class IngressPublisher:
         certificates = {
             route.domain: pem for route in plan.routes if route.domain and (pem := source.pem_for(route.domain))
         }
-        return msgspec.structs.replace(plan, certificates=certificates, thumbprint=source.thumbprint)
+        domains = {route.domain for route in plan.routes if route.domain}
+        awaited = sorted(filter(source.can_order, domains - certificates.keys()))
+        return msgspec.structs.replace(
+            plan, certificates=certificates, awaited_certificates=awaited, thumbprint=source.thumbprint
+        )
 
     def _publish(self, plan: IngressPlan) -> tuple[bool, IngressStatus]:
         """Write the plan if it has changed. Return whether the wait for the ingress is over, and its status."""
