@@ -34,7 +34,8 @@ _MOUNT_ATTR_RDONLY: Final = 0x1
 _MOUNT_ATTR_NOSUID_NODEV: Final = 0x2 | 0x4
 _MOUNT_ATTR_IDMAP: Final = 0x10_0000
 _OPEN_TREE_CLONE: Final = 0x1
-_MOVE_MOUNT_EMPTY_PATHS: Final = 0x4 | 0x40
+_MOVE_MOUNT_EMPTY_SOURCE: Final = 0x4
+_MOVE_MOUNT_EMPTY_PATHS: Final = _MOVE_MOUNT_EMPTY_SOURCE | 0x40
 
 _DATA_BYTES_MAX: Final = os.sysconf("SC_PAGE_SIZE") - 1  # mount(2) copies one page of options, with its closing zero
 
@@ -125,6 +126,12 @@ def detached_clone(directory: Path) -> int:
         os.close(tree)
         raise
     return tree
+
+
+def attach(tree: int, target: Path) -> None:
+    """Mount the result of `detached_clone`, which may come from another mount namespace."""
+    arguments = (tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_EMPTY_SOURCE)
+    syscalls.syscall(syscalls.MOVE_MOUNT, *arguments, name=os.fspath(target))
 
 
 def overlay(

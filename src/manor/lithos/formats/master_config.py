@@ -160,6 +160,11 @@ class Places(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.runtime / "layers"
 
     @cached_property
+    def kept_roots(self) -> Path:
+        """Return the directory in which the overlays of kept writable layers are mounted."""
+        return self.runtime / "roots"
+
+    @cached_property
     def shipped(self) -> Path:
         """Return the directory of links to the volumes with shipped files that containers use."""
         return self.runtime / "shipped"

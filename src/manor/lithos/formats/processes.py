@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, Final, Literal
@@ -23,6 +24,7 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
     config: AbsolutePath
     variables: dict[str, str] = {}
     after: tuple[str, ...] = ()
+    keep_layers: Annotated[int, Range(0, 100_000)] = 0
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
         length = sum(len(name) + len(value) for name, value in self.variables.items())
@@ -36,6 +38,11 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
         if self.variables:
             document["variables"] = dict(sorted(self.variables.items()))
         return _compact(document)
+
+    @property
+    def layer_pool(self) -> str:
+        """The name that the kept writable layers of all entries with this `instance_config` share."""
+        return hashlib.blake2b(self.instance_config.encode(errors="surrogatepass"), digest_size=12).hexdigest()
 
 
 ProcessesConfig = dict[str, ProcessEntry]

@@ -99,6 +99,7 @@ def _make_directories(places: Places) -> None:
         (places.filters, 0o700),
         (places.id_ranges, 0o755),
         (places.layers, 0o700),
+        (places.kept_roots, 0o700),
     ):
         _make(path, mode=mode)
     if places.logs.exists():
@@ -202,7 +203,14 @@ def take_down(host: Host) -> bool:
             mounts.unmount(places.devices, lazy=True)
         for directory in (places.filters, places.id_ranges, places.database_lock):
             shutil.rmtree(directory, ignore_errors=True)
-        for directory in (places.state, places.devices, places.notify, places.records, places.layers):
+        for directory in (
+            places.state,
+            places.devices,
+            places.notify,
+            places.records,
+            places.layers,
+            places.kept_roots,
+        ):
             with contextlib.suppress(OSError):
                 directory.rmdir()
         return True

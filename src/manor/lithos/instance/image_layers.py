@@ -87,10 +87,12 @@ def mount_overlay(
     `changes` is a subdirectory for the upper layer. Relative paths keep the host's out of the container's mount table.
     """
     upper, work = os.path.join(changes, "upper"), os.path.join(changes, "work")
-    for name in (upper, work, ROOT):
-        os.mkdir(name)
-    os.chown(upper, first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
-    os.chmod(upper, 0o755)
+    os.mkdir(ROOT)
+    if not os.path.exists(work):  # it is made last, so a kept layer that has it is complete
+        os.makedirs(upper, exist_ok=True)
+        os.chown(upper, first_id, first_id)  # the overlay's `/` has the owner and mode of this directory
+        os.chmod(upper, 0o755)
+        os.mkdir(work)
     layers = enumerate((Layer(image, attributes), *below))
     lower = ":".join(name for number, layer in layers for name in _attach(layer, str(number or ""), first_id))
     options = f"lowerdir={lower},upperdir={upper},workdir={work},metacopy=on,index=off,xino=auto"

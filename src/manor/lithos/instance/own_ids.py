@@ -1,6 +1,6 @@
 """`own-ids`: give each sandbox 65,536 user and group ids of its own, so that root inside is unprivileged outside.
 
-Images and volumes are id-mapped, so these ids never reach a disk and an allocation only has to last until reboot.
+Images, volumes and kept layers are id-mapped, so no file keeps these ids, and an allocation lasts only until reboot.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from manor.lithos.instance.host import Host
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.volumes import planned_volumes
 
-_namespaces: dict[tuple[int, int, int], int] = {}  # open until the master re-executes, which it does at each reload
+_namespaces: dict[tuple[IdMap, IdMap], int] = {}  # open until the master re-executes, which it does at each reload
 _namespaces_lock = threading.Lock()
 
 
@@ -69,12 +69,20 @@ def allocate_range(directory: Path, pool: Span, sandbox: str) -> int:
 
 def user_namespace(first_id: int, root_uid: int = 0, root_gid: int = 0) -> int:
     """Return a cached user namespace for a range, in which `root_uid` and `root_gid` map to `first_id`."""
-    key = (first_id, root_uid, root_gid)
+    return _namespace_with(_shifted_map(first_id, root_uid), _shifted_map(first_id, root_gid))
+
+
+def writable_layer_namespace(first_id: int) -> int:
+    """Return the id map of a kept layer. It has one more id for the host's root, in whose name the overlay works."""
+    id_map = (*_shifted_map(first_id), IdRange(OWN_IDS_COUNT, 0, 1))
+    return _namespace_with(id_map, id_map)
+
+
+def _namespace_with(uid_map: IdMap, gid_map: IdMap) -> int:
     with _namespaces_lock:
-        if key not in _namespaces:
-            maps = format_map(_shifted_map(first_id, root_uid)), format_map(_shifted_map(first_id, root_gid))
-            _namespaces[key] = create_user_namespace(maps)
-        return _namespaces[key]
+        if (uid_map, gid_map) not in _namespaces:
+            _namespaces[uid_map, gid_map] = create_user_namespace((format_map(uid_map), format_map(gid_map)))
+        return _namespaces[uid_map, gid_map]
 
 
 @functools.cache

@@ -42,7 +42,7 @@ from manor.lithos.formats.container import (
 )
 from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
 from manor.lithos.instance.database_claims import checker_paths
-from manor.lithos.instance.disk_layer import mount_disk_layer
+from manor.lithos.instance.disk_layer import mount_temporary_layer
 from manor.lithos.instance.host import CONTROLLERS, fill_devices
 from manor.lithos.instance.image_layers import MOUNT_FLAGS, ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import IdMappingUnsupported, bind_source, user_namespace
@@ -67,26 +67,33 @@ _master_cgroups = functools.cache(cgroups.groups_of)
 def assemble_rootfs(
     instance: Instance,
     prepared: Prepared,
-    attributes: Path | None,
+    layers: Sequence[Layer],
+    kept_root: Path | None,
     cgroup: str,
     layout: cgroups.Layout,
-    below: Sequence[Layer] = (),
 ) -> list[Mount]:
-    """Mount everything and return the mounts of the launch plan. Call it in a private mount namespace."""
-    stage, first_id, size = prepared.files / "mounts", instance.identity.uid_map[0].outside, instance.writable_root_size
+    """Mount everything and return the mounts of the launch plan. Call it in a private mount namespace.
+
+    Args:
+        layers: the image's, topmost first.
+        kept_root: their overlay with a kept writable layer, if the instance has one.
+    """
+    stage, first_id = prepared.files / "mounts", instance.identity.uid_map[0].outside
     stage.mkdir()
-    mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
-    os.chdir(stage)
-    os.umask(0o022)  # of this thread only
-    mount_overlay(prepared.image, first_id, attributes, _mount_changes(instance, stage), below)
+    enter_stage(stage, instance)
+    if kept_root is None:
+        top, *below = layers
+        mount_overlay(top.image, first_id, top.attributes, _mount_changes(instance, stage), below)
+        hide_files(instance, is_layered=bool(below))
+    else:
+        os.mkdir(ROOT)
+        mounts.bind(kept_root, ROOT, recursive=False)
     shm: Mount = ("tmpfs", None, SHM, 0o1777, SHM_BYTES)
     with closing_fd(os.open(ROOT, os.O_PATH)) as fd, contextlib.ExitStack() as opened:
         root = _Root(fd, first_id, instance.volumes)
         root.make_system_directories()
         if instance.container.networks:
             root.link_mount_table()
-        for path in (*instance.container.hidden_files, *(LISTINGS if below else ())):
-            root.hide(path)
         in_image = {}
         for volume in sorted(instance.volumes, key=_has_subpath):  # before any mount hides a part of the image
             root.seed(volume, instance)
@@ -123,6 +130,26 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def enter_stage(stage: Path, instance: Instance) -> None:
+    """Cover a directory with the tmpfs in which a root is assembled, and make it this thread's working directory."""
+    size = instance.writable_root_size
+    mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
+    os.chdir(stage)
+    os.umask(0o022)  # of this thread only
+
+
+def hide_files(instance: Instance, *, is_layered: bool) -> None:
+    """Delete manor's own files from a new overlay."""
+    with closing_fd(os.open(ROOT, os.O_PATH)) as root:
+        for path in (*instance.container.hidden_files, *(LISTINGS if is_layered else ())):
+            with contextlib.suppress(OSError), open_parent_inside(root, path) as (parent, name):
+                os.unlink(name, dir_fd=parent)
+
+
+def log_layer_in_memory(instance: Instance, error: OSError) -> None:
+    log.warning("The writable layer of %s is in memory, because a loop device failed: %s", instance.name, error)
 
 
 def _set_root_flags(instance: Instance) -> None:
@@ -184,11 +211,10 @@ def _mount_changes(instance: Instance, stage: Path) -> str:
     if not config.writable_root_on_disk or limits.volumes_dir is None:
         return ""
     os.mkdir("disk")
-    size = config.writable_root_size or max(limits.writable_root_disk_size, limits.writable_root_size)
     try:
-        mount_disk_layer(stage / "disk", Path(limits.volumes_dir), size)
+        mount_temporary_layer(stage / "disk", Path(limits.volumes_dir), instance.disk_layer_size)
     except OSError as error:
-        log.warning("The writable layer of %s is in memory, because a loop device failed: %s", instance.name, error)
+        log_layer_in_memory(instance, error)
         return ""
     return "disk"
 
@@ -262,10 +288,6 @@ class _Root:
             if not resolved or reserved_mount_point(resolved):
                 raise StartRefused(f"mount point `{path}` is a symlink to `{resolved or '/'}`; mount at another place")
             yield fd
-
-    def hide(self, path: str) -> None:
-        with contextlib.suppress(OSError), open_parent_inside(self._fd, path) as (parent, name):
-            os.unlink(name, dir_fd=parent)
 
     def seed(self, planned: PlannedVolume, instance: Instance) -> None:
         if not isinstance(planned.volume, DataVolume) or planned.host is None:

@@ -45,6 +45,7 @@ from manor.lithos.instance.database_lock import lock_databases
 from manor.lithos.instance.host import CONTROLLERS, Host, is_on_tmpfs
 from manor.lithos.instance.hostname import hostname_of, write_hostname
 from manor.lithos.instance.image_layers import prepared_layers, resolve_image
+from manor.lithos.instance.kept_root import mount_kept_root
 from manor.lithos.instance.late_log import open_placeholder
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.name_resolution import write_name_resolution
@@ -85,6 +86,7 @@ class Request:
         owns_thread: the calling thread ends after this start, so it may be left in another mount namespace.
         scratch_volumes: its volumes are throwaway directories, which need not exist.
         admit: gets the instance with the present paths of its volumes, and returns the record to launch it with.
+        claim_layer: returns the file of the instance's kept writable layer, or None for a temporary one.
     """
 
     instance: Instance
@@ -99,6 +101,7 @@ class Request:
     owns_thread: bool = False
     scratch_volumes: bool = False
     admit: Callable[[Instance, Record], Record] = lambda _instance, record: record
+    claim_layer: Callable[[Instance], Path | None] = lambda _instance: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,12 +232,12 @@ def _launch(
         return launch_container(plan, stdio, around)
     first_id = instance.identity.uid_map[0].outside
     around.users = user_namespace(first_id)
-    with prepared_layers(host.places.layers, prepared.image, first_id) as (top, *below):
+    with prepared_layers(host.places.layers, prepared.image, first_id) as layers:
+        file = request.claim_layer(instance)
+        kept_root = None if file is None else mount_kept_root(instance, file, layers, host.places)
 
         def assemble_and_launch() -> Container:
-            plan["mounts"] = assemble_rootfs(
-                instance, prepared, top.attributes, request.record.cgroup, host.layout, below
-            )
+            plan["mounts"] = assemble_rootfs(instance, prepared, layers, kept_root, request.record.cgroup, host.layout)
             return launch_container(plan, stdio, around)
 
         if not request.owns_thread:

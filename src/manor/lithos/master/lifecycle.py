@@ -31,6 +31,7 @@ from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_life, read_status
 from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_group, prepare, require_root, take_down
 from manor.lithos.instance.image_layers import drop_unused_layers
+from manor.lithos.instance.kept_layers import unmount_kept_roots
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.sockets import SharedSockets
 from manor.lithos.instance.start import kill_leftovers, with_pids
@@ -120,6 +121,7 @@ class MasterProcess:
             return True
         log.warning("Stopped")
         metrics.remove()
+        unmount_kept_roots(self._places)
         drop_unused_layers(self._places.layers, ())
         nobody_left = take_down(host)
         if nobody_left:

@@ -38,6 +38,7 @@ from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, fini
 from manor.lithos.instance.database_stop import MemoryServers
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
+from manor.lithos.instance.kept_layers import KeptLayers
 from manor.lithos.instance.log_rotation import open_log, write_line
 from manor.lithos.instance.notify import NotifySockets
 from manor.lithos.instance.own_ids import with_allocated_ids
@@ -162,6 +163,7 @@ class Master:
         if self._supervisor.final_exits != final_exits:
             self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
+        self._kept_layers = KeptLayers(host.places, wanted)
         self._store_guard = StoreGuard(host, self._supervisor.record_of, self._feed)
         self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
         self._status = StatusPublisher(
@@ -216,6 +218,7 @@ class Master:
         self._advance()
         self._update_sockets()
         self._spawn("", self._clear(leftovers))
+        self._collect_layers(self._wanted.layer_pools)
         self._spawn("", self._network.run(self._with_child, self._network_changed))
         self._spawn("", self._preparer.run(self._with_child, self._status.touch))
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
@@ -307,6 +310,8 @@ class Master:
         if not self._supervisor.can_reconfigure(wanted):
             return False
         self._wanted, self._converged = wanted, False
+        self._kept_layers.wanted = wanted
+        self._collect_layers(wanted.layer_pools)
         self._store_guard.take(wanted)
         self._reserve = SpaceReserve(self._host.places.runtime, len(wanted.instances))
         self._metrics.count_start()
@@ -574,6 +579,7 @@ class Master:
                 term=term,
                 owns_thread=True,
                 admit=self._store_guard.admit,
+                claim_layer=self._kept_layers.claim,
             )
             meter = self._meters.setdefault(instance.name.sandbox, CpuMeter())
             started = in_thread(partial(meter.run, partial(start, request, self._host)))
@@ -703,6 +709,18 @@ class Master:
                 await in_thread(partial(remove_tree, path))
             except OSError as error:
                 log.error("Cannot remove %s: %s", path, error.strerror)
+
+    def _collect_layers(self, sandboxes: Iterable[str]) -> None:
+        """Delete the writable layers that are no longer kept. The next reload retries failures."""
+
+        async def collect(sandbox: str) -> None:
+            try:
+                await in_thread(partial(self._kept_layers.collect, sandbox))
+            except OSError as error:
+                log.error("Cannot remove a writable layer: %s", describe_error(error))
+
+        for sandbox in sandboxes:
+            self._spawn("", collect(sandbox))
 
     def _with_child(self, work: Callable[[], None]) -> asyncio.Future[None]:
         """Run work that waits for a subprocess in a thread, suspending `_reap` meanwhile."""

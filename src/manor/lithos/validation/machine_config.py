@@ -18,7 +18,7 @@ from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, entry_
 from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.formats.state import Record
 from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, resolve_instance
-from manor.lithos.validation.results import Broken, ConfigIssue, DesiredState, Instance, SourceFile
+from manor.lithos.validation.results import Broken, ConfigIssue, DesiredState, Instance, LayerPools, SourceFile
 from manor.lithos.validation.sandbox_changes import start_time_settings
 
 
@@ -267,9 +267,14 @@ def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
     instances: dict[str, Instance] = {}
     broken: dict[str, Broken] = {}
     kept = set()
+    layer_pools = {}
     for sandbox in configured.sandboxes.values():
         if sandbox.document is None or (sandbox.processes is None and sandbox.errors):
             kept.add(sandbox.name)
+        elif (volumes_dir := sandbox.document.value.volumes_dir) is not None:
+            by_size = sorted((entry.entry for entry in sandbox.entries.values()), key=lambda entry: entry.keep_layers)
+            sizes = {entry.layer_pool: entry.keep_layers for entry in by_size}
+            layer_pools[sandbox.name] = LayerPools(volumes_dir, sizes)
         if sandbox.document is not None and sandbox.processes is None and sandbox.errors:
             instances.update(_by_records(sandbox.name, sandbox.document.value, records))
         for entry in sandbox.entries.values():
@@ -278,8 +283,9 @@ def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
             elif entry.entry.kind == "Daemon":
                 for index in range(entry.entry.instances):
                     name = InstanceName(sandbox.name, entry.name.process, index)
-                    broken[str(name)] = Broken(entry.entry.image, entry.entry.config, str(entry.errors[0]))
-    return DesiredState(instances=instances, broken=broken, kept=frozenset(kept))
+                    reason = str(entry.errors[0])
+                    broken[str(name)] = Broken(entry.entry.image, entry.entry.config, reason, entry.entry.layer_pool)
+    return DesiredState(instances=instances, broken=broken, kept=frozenset(kept), layer_pools=layer_pools)
 
 
 def _by_records(sandbox: str, limits: SandboxConfig, records: Iterable[Record]) -> Iterator[tuple[str, Instance]]:

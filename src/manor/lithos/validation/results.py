@@ -191,6 +191,11 @@ class Instance(Struct, frozen=True, kw_only=True):
         return self.container.writable_root_size or self.limits.writable_root_size
 
     @property
+    def disk_layer_size(self) -> int:
+        limits = self.limits
+        return self.container.writable_root_size or max(limits.writable_root_disk_size, limits.writable_root_size)
+
+    @property
     def capabilities(self) -> tuple[str, ...]:
         """Return the capabilities without `CAP_`.
 
@@ -227,6 +232,14 @@ class Broken(Struct, frozen=True):
     image: str
     config: str
     reason: str
+    layer_pool: str = ""
+
+
+class LayerPools(Struct, frozen=True):
+    """Where a sandbox's kept writable layers are, and how many of them each pool keeps."""
+
+    volumes_dir: str
+    sizes: Mapping[str, int]
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -235,11 +248,13 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     Attributes:
         instances, broken: by name.
         kept: sandboxes of which nothing is stopped, since their files cannot be read; None: all.
+        layer_pools: by sandbox, for those whose files can be read.
     """
 
     instances: Mapping[str, Instance] = {}
     broken: Mapping[str, Broken] = {}
     kept: frozenset[str] | None = frozenset()
+    layer_pools: Mapping[str, LayerPools] = {}
 
     def keeps(self, sandbox: str) -> bool:
         return self.kept is None or sandbox in self.kept
