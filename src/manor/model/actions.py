@@ -128,11 +128,15 @@ class AutoUpdate(Action, frozen=True, kw_only=True, tag="auto_update"):
 
 
 class Scale(Action, frozen=True, kw_only=True, tag="scale"):
-    """Set the `count` of one `daemon`, or all `counts` or none of them. A count is a number or `auto`."""
+    """Set the `count` of one `daemon`, or all `counts` or none of them. A count is a number or `auto`.
+
+    A count of 0 stops the instances, which keep their writable layers unless it `removes` them.
+    """
 
     daemon: str | None = None
     count: int | str | None = None
     counts: Annotated[dict[str, int | str], Meta(min_length=1)] | UnsetType = UNSET
+    removes: bool = False
 
 
 class SetMaintenance(Action, frozen=True, kw_only=True, tag="maintenance"):

@@ -313,6 +313,7 @@ class Override(_Fixed, frozen=True, kw_only=True):
     count: int | None
     ts: int
     by: str = ""
+    removes: bool = False  # as in the action `Scale`
 
 
 def schedule_key(command: str) -> str:
@@ -443,6 +444,7 @@ class RoleState(_State, kw_only=True):
     scaling: dict[str, Scaling] = {}
     completed: dict[str, Completion] = {}
     place: Places = {}
+    vacancies: dict[str, dict[str, int]] = {}  # daemon -> host name -> writable layers that await an instance
     ports: Ports = {}
     runs: dict[str, Run] = {}
     migrated: dict[str, dict[str, int]] = {}  # command -> the `fills` of its last successful run

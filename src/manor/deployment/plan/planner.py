@@ -200,12 +200,12 @@ def _changed_options(old: msgspec.Struct, new: msgspec.Struct, *ignored: str) ->
 
 
 def _forecast(state: ProjectState, old: _Contents, new: _Contents) -> RoleRound:
-    """Return the project as the scheduler will see it during the update."""
+    """Return the project as the scheduler will see it during the update, or the restart if `new` is `old`."""
     return forecast_update(
         state.sandbox or state.name,
         msgspec.structs.replace(new.role, daemons=old.role.daemons | new.role.daemons),
         Slot(version="old", daemons=dict(old.daemons)),
-        Slot(version="new", daemons=dict(new.daemons)),
+        Slot(version="old" if new is old else "new", daemons=dict(new.daemons)),
         {"old": old.release, "new": new.release},
         state.pins,
         state.databases,

@@ -12,6 +12,7 @@ from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, su
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.workers import is_worker
+from manor.model.views.compose import is_compose_service
 
 
 class Order(Enum):
@@ -23,6 +24,7 @@ class Order(Enum):
 
 class PauseCause(Enum):
     ONE_WRITER = "it runs a database server, or its volume passes to or from another service"
+    KEEPS_LAYER = "it is restarted, and its successor takes over its writable layer"
     DECLARED = "its update order is `stop-first`"
     WRITES_VOLUME = "it can write to a volume"
     RESTART_STRATEGY = "the update strategy is `restart`"
@@ -47,10 +49,24 @@ def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
     return volumes if process is None else volumes - process.read_only_volumes
 
 
+def keeps_layers(role: RoleRound, daemon: str) -> bool:
+    """Return whether what the daemon's instances write outside volumes outlives their containers."""
+    setups = (slot.daemons.get(daemon) for slot in role.state.slots.values())
+    return any(setup is not None and is_compose_service(role.name, daemon, setup) for setup in setups)
+
+
+def _is_restarted(role: RoleRound, daemon: str) -> bool:
+    """Return whether an update replaces the daemon's instances with those of the same version."""
+    slots = role.state.slots.values()
+    return len(slots) == 2 and len({slot.version for slot in slots}) == 1 and not role.is_unchanged(daemon)
+
+
 def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
     """Return why the daemon stops before its successor starts, or None if the two overlap."""
     if must_stop_first(role, daemon):
         return PauseCause.ONE_WRITER
+    if keeps_layers(role, daemon) and _is_restarted(role, daemon):
+        return PauseCause.KEEPS_LAYER
     declared = role.declaration.daemons[daemon].update_order
     if declared is not None:
         return PauseCause.DECLARED if declared == "stop-first" else None

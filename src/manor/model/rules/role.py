@@ -53,6 +53,7 @@ class RoleRound:
     wanted: dict[str, int] = field(default_factory=dict)
     hosts: dict[str, dict[str, int]] = field(default_factory=dict)
     why: dict[str, str] = field(default_factory=dict)
+    held_back: set[str] = field(default_factory=set, kw_only=True)  # daemons whose count is 0 until they may start
 
     # What the role waits for, as prose for people. No decision may depend on its words.
     waits_for: str | None = None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from manor.model.release import ImageSource, ReleaseSpec
+from manor.model.role_state import Setup
 from manor.model.schedule_parts import Schedule
 
 SERVICE_CONFIG: Final = "/config/service.yaml"  # in the image of every Compose service
@@ -36,10 +37,15 @@ def _has_generated_names(schedule: Schedule, role: str) -> bool:
     This is the guess for a release that an older client made, or an older leader schedules.
     """
     return any(
-        setup.config == SERVICE_CONFIG and setup.image.startswith(f"{role}-{name}.")
+        is_compose_service(role, name, setup)
         for slot in schedule.partial_state_of(role).slots.values()
         for name, setup in (*slot.daemons.items(), *slot.commands.items())
     )
+
+
+def is_compose_service(role: str, name: str, setup: Setup) -> bool:
+    """Return whether a daemon or command has the names that the Compose compiler gives it. It needs no release."""
+    return setup.config == SERVICE_CONFIG and setup.image.startswith(f"{role}-{name}.")
 
 
 def image_sources(release: ReleaseSpec) -> dict[str, ImageSource]:

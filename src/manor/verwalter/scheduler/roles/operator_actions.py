@@ -255,18 +255,18 @@ def _auto_update(role: RoleRound, action: actions.AutoUpdate) -> str:
 
 def _scale(role: RoleRound, action: actions.Scale) -> str:
     if action.counts is UNSET:
-        return _set_count(role, action.daemon, action.count, action.by)
+        return _set_count(role, action.daemon, action.count, action)
     before = role.state.overrides
     try:
-        return "; ".join(_set_count(role, name, count, action.by) for name, count in action.counts.items())
+        return "; ".join(_set_count(role, name, count, action) for name, count in action.counts.items())
     except ActionRefused:
         role.state.overrides = before
         raise
 
 
-def _set_count(role: RoleRound, name: str | None, count: int | str | None, by: str) -> str:
+def _set_count(role: RoleRound, name: str | None, count: int | str | None, action: actions.Scale) -> str:
     if name not in role.declaration.daemons and name in role.declaration.commands:
-        return _switch_schedule(role, name, count, by)
+        return _switch_schedule(role, name, count, action.by)
     if name not in role.declaration.daemons:
         raise ActionRefused(f"unknown daemon `{name}`; known are {', '.join(role.declaration.daemons) or 'none'}")
     if count != "auto" and not (isinstance(count, int) and 0 <= count <= COUNT_MAX):
@@ -274,7 +274,12 @@ def _set_count(role: RoleRound, name: str | None, count: int | str | None, by: s
     database = one_writer.pinned_database(role, name)
     if database is not None and isinstance(count, int) and count > 1:
         raise ActionRefused(one_writer.scaling_refusal(name, database))
-    override = Override(count=count if isinstance(count, int) else None, ts=role.now, by=by)
+    override = Override(
+        count=count if isinstance(count, int) else None,
+        ts=role.now,
+        by=action.by,
+        removes=action.removes and count == 0,
+    )
     role.state.overrides = {**role.state.overrides, name: override}
     return f"{name} as declared" if count == "auto" else f"{name} scaled to {count}"
 
