@@ -21,7 +21,6 @@ from manor.compose.records import recorded_external_volumes
 from manor.config.errors import ManorError
 from manor.deployment.plan.review import check_manual_counts
 from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
-from manor.http.client import Refused
 from manor.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
 from manor.model.reports import CommandContainer
@@ -171,14 +170,6 @@ def test_releases_show_changes_and_evidence(manor):
     assert "web: 20 of 40 requests failed (before: 0 of 90), 1 crash (before: 0)" in listing
     assert "changes since v1:\n  updated a" in manor("releases v3")[1]
     assert manor("releases v9") == (1, "manor releases: shop has no release v9; `manor releases` lists them\n")
-
-
-def test_releases_tell_what_became_of_each_on_an_older_node(manor):
-    manor.responses["/v1/releases/shop/history"] = Refused("no such route", 404, {})
-    listing, _, warning = manor("releases --json")[1].partition("warning: ")
-    assert "too old to tell changes and verdicts" in warning
-    found = [(one["version"], one["result"], one["reason"]) for one in json.loads(listing)]
-    assert found == [("v3", "current", None), ("v2", "failed", "crashed"), ("v1", "replaced", None)]
 
 
 @pytest.mark.parametrize(
@@ -354,24 +345,23 @@ def test_a_one_off_container_follows_a_shipped_volume_that_was_written_to():
     [
         ("site migrate -- --fake", None, ["--fake"]),
         ("site migrate a -- --cluster b", None, ["a", "--", "--cluster", "b"]),
-        ("site --cluster live migrate a", "live", ["a"]),
-        ("site --cluster=live -- migrate", "live", []),
+        ("--cluster live site migrate a", "live", ["a"]),
     ],
 )
-def test_a_declared_command_is_named_as_in_earlier_releases(manor, monkeypatch, words, cluster, arguments):
+def test_a_declared_command_is_named_after_its_role(manor, monkeypatch, words, cluster, arguments):
     commands = {"site": {"commands": {"migrate": {}}}}
     response = {"data": {"roles": {"site": {}}, "nodes": {"a": {"roles": commands}}}}
     responses, calls = {"/v1/schedule": response, "/v1/nodes": {}}, []
     monkeypatch.setattr(Cluster, "any_agent", lambda _: SimpleNamespace(get=decoding(responses.__getitem__)))
     monkeypatch.setattr("manor.cli.projects.run.reachable_hosts", lambda _: {"a": None})
 
-    def script_command(context, _host, _script, words, **_options):
+    def run_container(context, _project, _service, _node, words):
         calls.append((context.options.cluster, words))
-        return ["true"]
+        return 0
 
-    monkeypatch.setattr("manor.cli.projects.run.script_command", script_command)
+    monkeypatch.setattr("manor.cli.projects.run._run_container", run_container)
     assert manor(f"run {words}") == (0, "")
-    assert calls == [(cluster, ["site", "site", "migrate", *arguments])]
+    assert calls == [(cluster, ["--tee", "site", "migrate", *arguments])]
 
 
 @pytest.mark.parametrize("copy", [cp.upload, cp.download])

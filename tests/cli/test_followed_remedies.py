@@ -17,10 +17,10 @@ from manor.cli.access import ci
 from manor.delivery import build_protocol
 from manor.deployment.assemble import build_images, compose_project, node_build
 from manor.deployment.release import DeployFailed
-from manor.features import Feature
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
-from manor.model.reports import CONTAINER_FORMAT, INGRESS_FORMAT
+from manor.model.protocol import PROTOCOL
+from manor.model.reports import CONTAINER_FORMAT
 from manor.model.stored_env import ClusterEnv, EnvEdit, ProjectEnv, merge_envs, revise_entries
 from manor.provision.ci_logins import CiLogin
 from manor.provision.record import parse_tokens
@@ -250,9 +250,7 @@ class Site(Shop):
     """A cluster whose nodes build, and which `manor setup` upgrades. A build ends once a node is asked for it."""
 
     def __init__(self, directory, monkeypatch, capsys):
-        self.container_format = CONTAINER_FORMAT
         self.accepts_projects = True
-        self.builds_everything = True
         self.has_built = False
         self.sandbox = None  # the text of the one that applies to every project
         super().__init__(directory, monkeypatch, capsys)
@@ -273,9 +271,7 @@ class Site(Shop):
         self.advance(60)
 
     def _setup(self, _cluster, options, _display):
-        self.features = [feature.value for feature in Feature]
-        self.container_format = CONTAINER_FORMAT
-        self.builds_everything = True
+        self.protocols = dict.fromkeys(self.protocols, PROTOCOL)
         self.accepts_projects |= bool(options.default_sandbox)
         self._round()
         return 0
@@ -285,13 +281,7 @@ class Site(Shop):
             self.has_built = True
             self._build()
         key = str(pyrage.x25519.Identity.generate().to_public())
-        is_current = self.builds_everything
-        return build_protocol.Reply(public_key=key, takes_pins=is_current, takes_whole_context=is_current)
-
-    def _report(self, document):
-        super()._report(document)
-        for node in document["nodes"].values():
-            node["report"] |= {"container_format": self.container_format, "ingress_format": INGRESS_FORMAT}
+        return build_protocol.Reply(public_key=key)
 
     def routes(self, node):
         host = build_protocol.BuildHost(build_protocol.VERSION, True, "x86_64", has_tools=True, last_used=0)
@@ -311,36 +301,14 @@ ON_NODE = "deploy --builder node"
 WITH_DATA = "web: {build: ., volumes: ['data:/data']}"
 
 
-def lacking(feature):
-    return {"features": [other.value for other in Feature if other != feature]}
-
-
-def keep_a_digest(site):
-    digest = f"sha256:{'1' * 64}"
-    image = {"reference": "docker://registry.test/web:1", "architecture": "amd64", "id": digest, "digest": digest}
-    site.run_release("v1", image_digests=[image])
-    site.write("web: {image: 'registry.test/web:1'}")
-
-
-def rename_on_a_volume(site):
-    site.run_release("v1", "old", named_volumes=["data"])
-    site.write(WITH_DATA, "volumes: {data: }")
-
-
-def leave_out_of_backups(site):
-    site.write(WITH_DATA, "volumes: {data: {x-manor: {backup: false}}}")
+OLDER_NODE = {"protocols": {"n1": PROTOCOL, "n2": PROTOCOL, "n3": PROTOCOL - 1}}
 
 
 @pytest.mark.parametrize(
     ("nodes", "prepare", "refused", "cause", "effect"),
     [
-        ({"container_format": 1}, None, ON_NODE, "too old for this deployment", BUILDS),
-        (lacking(Feature.STORED_ENV), None, "env set A", "too old for `manor env`", "A is added"),
-        (lacking(Feature.ALLOWED_DOMAINS), None, "sandbox allow shop --domain a.test", "for --domain", "may serve"),
-        (lacking(Feature.BACKUPS), leave_out_of_backups, ON_NODE, "too old to leave volumes out", BUILDS),
-        (lacking(Feature.ONE_WRITER), rename_on_a_volume, f"{ON_NODE} --remove-orphans", "too old to prevent", BUILDS),
-        ({"builds_everything": False}, keep_a_digest, ON_NODE, "too old to keep the cluster's", BUILDS),
-        ({"builds_everything": False}, None, ON_NODE, "too old to build with .env", BUILDS),
+        (OLDER_NODE, None, ON_NODE, "is older than on this computer", BUILDS),
+        (OLDER_NODE, None, "env set A", "is older than on this computer", "A is added"),
         ({"accepts_projects": False}, None, ON_NODE, "does not accept Compose projects", BUILDS),
         ({"accepts_projects": False}, Site.build, "deploy --no-build", "only what its roles.yaml declares", "app"),
     ],
@@ -353,24 +321,6 @@ def test_a_refusal_ends_after_the_printed_setup(site, nodes, prepare, refused, c
     assert site.manor(refused) != 0
     assert site.manor(site.printed(f"{cause}.*`manor (setup.*?)`")) == 0, site.output
     assert site.manor(refused) == int(effect == BUILDS) and effect in site.output, site.output
-
-
-def test_an_older_node_builds_the_newest_images(site):
-    keep_a_digest(site)
-    site.builds_everything = False
-    assert site.manor(ON_NODE) != 0
-    site.manor(f"{ON_NODE} {site.printed('take the newest images with (--.*)')}")
-    assert site.has_built, site.output
-
-
-def test_an_older_node_builds_once_the_private_files_are_ignored(site):
-    site.builds_everything = False
-    Path(".dockerignore").write_text(".git\n")
-    assert site.manor(ON_NODE) != 0
-    with Path(site.printed("or list it in (.*)")).open("a") as file:
-        file.write(site.printed(r"to build with (\S+)"))
-    site.manor(ON_NODE)
-    assert site.has_built, site.output
 
 
 def test_invalid_digests_are_replaced(site):

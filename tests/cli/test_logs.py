@@ -12,7 +12,7 @@ from manor.cli.services import logs
 from manor.http.client import NoAnswer, Refused
 from manor.http.errors import HttpProblem
 from manor.lithos.formats.output import part, times_of
-from manor.model.output_page import LINES_MAX, OutputLine, OutputPage
+from manor.model.output_page import OutputLine
 from manor.verwalter.api import log_search
 from manor.verwalter.api.logs import LogHandlers
 from manor.verwalter.ingress.access_log import AccessLog
@@ -214,22 +214,6 @@ def test_following_loses_nothing_when_the_node_restarts(node):
     assert [line.text for line in node.page(after=page.next).lines] == ["new instance"]
 
 
-def test_a_node_that_cannot_filter_is_searched_by_the_client(node, run):
-    now = int(time.time() * 1000)
-    stored = [OutputLine(now, "shop/web-a.0", text) for text in ["Traceback", *numbered(25_000).split()]]
-
-    def legacy_page(after=None, last=200, **_):
-        start = len(stored) - int(last) if after is None else int(after.partition("-")[0])
-        lines = stored[start : start + LINES_MAX]
-        return OutputPage(lines, f"{start + len(lines)}-{now}")
-
-    node.page = legacy_page
-    lines, err = run("shop --since 10m --grep Traceback -C 1")
-    assert lines == ["Traceback", "0"] and "a: runs an older version" in err
-    lines, err = run("shop -n 2")
-    assert lines == ["24998", "24999"] and "only the last 2 lines" in err
-
-
 @pytest.mark.parametrize("query", [{"until": "soon"}, {"since": "9" * 20}, {"context": "101"}, {"order": "up"}])
 def test_a_bad_parameter_is_named(node, query):
     with pytest.raises(HttpProblem, match=next(iter(query))):
@@ -261,15 +245,12 @@ def test_no_argument_means_the_whole_project_and_several_services_are_merged(nod
     assert run("--tail 1 db web")[0] == ["db1", "web3"]
 
 
-def test_access_logs_come_from_all_nodes_and_an_older_node_is_named(nodes, node, run):
+def test_access_logs_come_from_all_nodes(nodes, node, run):
     node.write("output\n")
     node.access_log.write({b"shop/web": [b"GET /1", b"GET /2"], b"shop/api": [b"GET /api"], b"blog/web": [b"other"]})
     nodes["b"].access_log.write({b"shop/web": [b"GET /3"]})
     assert sorted(run("--access shop --since 1h")[0]) == ["GET /1", "GET /2", "GET /3", "GET /api"]
     assert sorted(run("--access shop/web --tail 1")[0]) == ["GET /2", "GET /3"]
-    node.access_log = None
-    lines, warnings = run("--access shop")
-    assert lines == ["GET /3"] and "a: its output is missing: an older version keeps no access log" in warnings
 
 
 def test_long_line_is_printed_whole(node, run, capsys):

@@ -34,7 +34,6 @@ class JobCluster(ScheduledCluster):
         edit_input(self.play, self._report_statuses)
         monkeypatch.setenv("COMPOSE_PROJECT_NAME", "site")
         monkeypatch.setattr(run, "reachable_hosts", lambda _: dict.fromkeys(self.play.machines))
-        monkeypatch.setattr(run, "tracks_runs", lambda *_: True)
         monkeypatch.setattr(run, "_run_container", self._start_container)
         monkeypatch.setattr(self.clock, "sleep", self.sleep)
 
@@ -133,12 +132,6 @@ def test_on_a_dead_node_it_holds_up_the_job_until_the_timeout(cluster):
 def test_another_command_is_no_run_of_the_job(cluster, words):
     cluster.pass_minutes(10)
     cluster.manor(f"run {words}")
-    assert cluster.started == [None]
-
-
-def test_an_older_node_gets_a_one_off_container(cluster):
-    cluster.features = []
-    cluster.manor("run migrate")
     assert cluster.started == [None]
 
 

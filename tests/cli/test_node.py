@@ -216,7 +216,7 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
         get=decoding(lambda path: Status(leader=leaders.pop(0)) if path == "/v1/status" else members)
     )
     monkeypatch.setattr("manor.cli.nodes.removal.change_node", lambda *_, **__: members.clear())
-    assert removal._leave_while_running(agent, "a")
+    removal._leave_while_running(agent, "a")
     assert not leaders
 
 

@@ -65,8 +65,11 @@ class World(wait.Clock):
             return Status(leader=Leader(hostname="n1"))
         if path == "/v1/schedule":
             return {"data": self.play.schedule}
-        nodes = describe_nodes(members_of(self.play._input()["nodes"]), Schedule(self.play.schedule))
-        return nodes
+        nodes = self.play._input()["nodes"]
+        for name, node in nodes.items():
+            if node.get("report"):
+                node["report"]["boot_id"] = str(name in self.interrupted)
+        return describe_nodes(members_of(nodes), Schedule(self.play.schedule))
 
     def send_action(self, action):
         return answer_to(self.play, **action)

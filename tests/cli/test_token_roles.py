@@ -9,7 +9,6 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.features import Feature
 from manor.http.access import check_permission, check_scope
 from manor.http.client import Answer, Client, Refused
 from manor.http.errors import HttpProblem
@@ -94,8 +93,6 @@ class GuardedCluster:
 
     def __init__(self, cluster):
         self.identity = Identity("ada", "admin")
-        self.features = [feature.value for feature in Feature]
-        self.missing_routes = ()  # as on an older node
         self._cluster = cluster
         self._table = route_table()
 
@@ -110,8 +107,6 @@ class GuardedCluster:
     def _authorise(self, method, path, body):
         found = self._table.find(urlsplit(path).path, [Format.JSON], Suffixes.NOT_FOUND)
         route = found.routes[method]
-        if route.pattern in self.missing_routes:
-            raise HttpProblem(404, "no such path")
         check_permission(self.identity, route.access)
         content = body if isinstance(body, bytes) else msgspec.json.encode(body)
         if route.scope is not None:
@@ -131,10 +126,7 @@ class GuardedCluster:
             return {"lines": [], "next": ""}
         if route == "/v1/default-sandbox":
             return DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"], config="image-dir: /images")
-        document = self._cluster.get(path)
-        if route == "/v1/nodes":
-            document["node1"]["report"]["features"] = self.features
-        return document
+        return self._cluster.get(path)
 
 
 @pytest.fixture
@@ -218,17 +210,3 @@ def test_a_rollback_names_its_hazard_once_to_any_role(guard, role):
     (warning,) = [line for line in shop.manor("rollback").splitlines() if "warning" in line]
     assert "`app` would start on" in warning
     assert shop.cluster.view().project("shop").version != version
-
-
-def test_an_operator_is_told_if_the_leader_is_too_old_to_check_the_volumes(guard):
-    guard.project.manor("deploy --no-build")
-    guard.identity = Identity("carol", "operator")
-    guard.features.remove(Feature.ONE_WRITER)
-    assert "its volumes are unchecked" in guard.project.manor("rollback --strict", 1)
-    assert not guard.project.cluster.changes
-
-
-@pytest.mark.parametrize("command", ["env", "env unset A", "env history"])
-def test_stored_variables_are_refused_while_a_node_is_too_old(guard, command):
-    guard.features.remove(Feature.STORED_ENV)
-    assert "manor on node1 is too old for `manor env`; upgrade with `manor setup`" in guard.project.manor(command, 1)

@@ -14,7 +14,6 @@ from manor.client.wait import Done, Failed, Unknown
 from manor.config.errors import ManorError
 from manor.deployment.execute.scaling import send_counts
 from manor.deployment.execute.verifier import verify_services
-from manor.features import Feature
 from manor.model.ingress.routes import declared_routes
 from manor.model.responses import NodeInfo, Phase
 from manor.provision.clusters import Cluster
@@ -38,17 +37,6 @@ def test_counts_are_set_together_or_not_at_all(cluster):
 @pytest.mark.parametrize("counts", [[], {}, "app", {"app": -1}])
 def test_malformed_counts_are_refused(cluster, counts):
     assert agent().send_action({"role": "shop", "action": "scale", "counts": counts})["ok"] is False
-
-
-def test_an_older_leader_gets_one_count_after_another_and_a_failure_says_which_are_set(cluster):
-    cluster.features.remove(Feature.ATOMIC_SCALE)
-    cluster.advance(60)
-    cluster.after_change = lambda: setattr(cluster, "may_act", False)
-    assert cluster.manor("scale app=3 queue=0") == 5
-    assert cluster.output.splitlines()[:2] == [
-        "manor scale: shop/app is set to 3 instances",
-        "manor scale: shop/queue was not changed",
-    ]
 
 
 @pytest.mark.parametrize("words", ["scale app=2", "start app"])

@@ -24,11 +24,11 @@ __all__ = ["virtual_clock"]
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 
-def deploy(daemon, *polls, features=("listeners",), command=served_routes.describe_served):
+def deploy(daemon, *polls, command=served_routes.describe_served):
     """Each of `polls` is one response about the instance's ports. All must be requested, and no more."""
     routes = declared_routes("shop/web", daemon)
     network = {"checked_ports": [port for route in routes for port in route.ports]}
-    report = {"id": "a", "hostname": "a", "at": 0, "network": network, "features": features}
+    report = {"id": "a", "hostname": "a", "at": 0, "network": network}
     schedule = {
         "network": {"ingress": msgspec.to_builtins(routes)},
         "nodes": {"a": {"roles": {"shop": {"daemons": {"web-a": {"daemon": "web", "instances": 1}}}}}},
@@ -123,10 +123,6 @@ def test_every_node_must_have_applied_the_map_in_which_the_service_is_ready():
         applied(ClusterSnapshot.of({"/v1/schedule": seen, "/v1/nodes?brief=1": nodes(own)})) for seen, own in looks
     ]
     assert outcomes == [Waiting("the routes to shop/web"), Waiting("the new routes", ["b"]), Done([])]
-
-
-def test_an_older_node_is_not_queried():
-    assert deploy({"publish": ["81:80"]}, features=[]) == ["shop/web is published on port 81"]
 
 
 def test_a_node_lists_the_sockets_of_ready_instances_with_their_own_network():

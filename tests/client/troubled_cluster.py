@@ -18,7 +18,6 @@ from manor.client.snapshot import ClusterView
 from manor.delivery.errors import NameTaken
 from manor.delivery.releases import Releases, encode_release
 from manor.deployment.execute import upload
-from manor.features import Feature
 from manor.http.pipelining import STOP_ON_FAILURE
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems
@@ -68,7 +67,6 @@ class TroubledCluster(VirtualClock):
         self.start_s = 2  # how long an instance takes to become ready
         self.stop_s = 5
         self.crashes_after_s = math.inf  # of instances that start from now on
-        self.features = [feature.value for feature in Feature]
         self.protocols = dict.fromkeys(NODES, PROTOCOL)
         self.after_change = self.before_sleep = lambda: None
         self.lost = set()  # nodes that never come back
@@ -213,8 +211,7 @@ class TroubledCluster(VirtualClock):
             for instance in [instance for instance, life in running.items() if life["ends"] <= self.time]:
                 del running[instance]
             instances = {instance: self._describe(life) for instance, life in running.items()}
-            node["report"] |= {"instances": instances, "features": self.features, "commands": {}}
-            node["report"]["protocol"] = self.protocols[name]
+            node["report"] |= {"instances": instances, "protocol": self.protocols[name], "commands": {}}
             if name in self._stale or name in self.powered_off:
                 node["state"] = "dead"
             elif name in self.unmanaged and name in self._nodes:
@@ -300,6 +297,7 @@ class TroubledCluster(VirtualClock):
             "/v1/problems": lambda: {"at": 0, "problems": problems() if is_led else [no_leader]},
             "/v1/placement": lambda: offers,
             "/v1/logs/shipped/shop": list,
+            **{f"/v1/releases/{project}": dict for project in ("shop", "staging", "store")},
             "/v1/default-sandbox": lambda: DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),
             **{f"/v1/delivery/base/shop/{name}": lambda name=name: release_base(releases[name]) for name in releases},
         }

@@ -22,7 +22,7 @@ from manor.delivery.releases import Releases, check_metadata
 from manor.deployment.assemble import compose_project, image_volumes, native_project
 from manor.deployment.execute import upload
 from manor.http.client import Refused
-from manor.model.reports import CONTAINER_FORMAT
+from manor.model.protocol import PROTOCOL
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.image_store.location import find_store
 from manor.verwalter.default_sandbox import DefaultSandbox
@@ -96,7 +96,7 @@ class Node:
         route = path.partition("?")[0]
         role = {"version": self.version, "versions": [self.version], "declared_by": "release"}
         report = {"id": "1", "hostname": "node1", "at": 1, "machine": {"cpu_architecture": "amd64"}}
-        report["container_format"] = CONTAINER_FORMAT
+        report["protocol"] = PROTOCOL
         base = {"fingerprint_key": "00", "machine": "x86_64", "release": {}}
         responses = {
             "/v1/status": {"leader": {"hostname": "node1"}},

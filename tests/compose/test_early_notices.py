@@ -86,12 +86,9 @@ def test_a_renamed_service_on_the_same_volume_is_refused(cluster):
         prepare(cluster, {"daemons": {"db": {"named_volumes": ["named"]}}})
 
 
-def test_remove_orphans_allows_that_rename_once_the_nodes_order_it(cluster, monkeypatch):
+def test_remove_orphans_allows_that_rename(cluster):
     running = {"daemons": {"db": {"named_volumes": ["named"]}}}
     assert "db (will be stopped" in prepare(cluster, running, remove_orphans=True)
-    monkeypatch.setattr("manor.deployment.assemble.compose_project.nodes_without", lambda *_: ["node2"])
-    with pytest.raises(DeployFailed, match="manor on node2 is too old to prevent that; run `manor setup`"):
-        prepare(cluster, running, remove_orphans=True)
 
 
 def test_a_volume_stays_external_until_a_service_mounts_it_as_an_ordinary_one(cluster, tmp_path):

@@ -13,12 +13,8 @@ from manor.compose.traefik.rules import Match, parse_rule
 from manor.config.errors import ConfigError
 from manor.deployment.assemble.route_check import route_problems
 from manor.deployment.routes import routes_of
-from manor.features import Feature
-from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.model.allowances import Allowances
 from manor.model.ingress.routes import declared_routes, scheduled_routes
-from manor.model.reports import INGRESS_FORMAT, NodeReport
-from manor.model.responses import NodeInfo
 from manor.model.rules.releases import declared_role, for_older_clients
 from tests.client.responses import decoding
 from tests.compose.test_compiler import Compiled
@@ -190,17 +186,6 @@ def test_the_compress_middleware_becomes_an_option(tmp_path, label, compress):
 
 
 @pytest.mark.parametrize(
-    ("known", "compress", "refused"), [(2, False, False), (2, True, True), (INGRESS_FORMAT, True, False)]
-)
-def test_only_compress_needs_the_newest_ingress(known, compress, refused):
-    node = NodeInfo(state="alive", report=NodeReport(id="1", hostname="a", at=0, ingress_format=known))
-    responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": {"a": node}}
-    routes = declared_routes("shop/web", {"routes": [{"domain": "a.test", "compress": compress}]})
-    problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)
-    assert list(problems.values()) == ["manor on a is too old for `compress`; upgrade with `manor setup`"] * refused
-
-
-@pytest.mark.parametrize(
     ("labels", "sticky"),
     [
         ([".cookie=true"], True),
@@ -269,25 +254,6 @@ def test_host_mode_needs_direct_ports():
     routes = declared_routes("shop/web", {"publish": ["25:25 host"]})
     (problem,) = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes).values()
     assert "`manor sandbox allow shop --direct-ports`" in problem
-
-
-@pytest.mark.parametrize(
-    ("key", "declared"),
-    [
-        ("sticky", {"routes": [{"domain": "a.test", "sticky": True}]}),
-        ("mode: host", {"publish": ["25:25 host"]}),
-        ("scheme", {"routes": [{"domain": "a.test", "scheme": "https"}]}),
-    ],
-)
-@pytest.mark.parametrize("features", [None, list(Feature)])
-def test_older_nodes_are_named(key, declared, features):
-    report = NodeReport(id="1", hostname="a", at=0, ingress_format=INGRESS_FORMAT, state_format=2, features=features)
-    nodes = {"a": NodeInfo(state="alive", report=report)}
-    responses = {"/v1/schedule": {}, "/v1/default-sandbox": DefaultSandbox(), "/v1/nodes?brief=1": nodes}
-    routes = declared_routes("shop/web", declared)
-    problems = route_problems(SimpleNamespace(get=decoding(responses.__getitem__)), ["shop"], routes)
-    expected = [] if features else [f"manor on a is too old for `{key}`; upgrade with `manor setup`"]
-    assert list(problems.values()) == expected
 
 
 def test_labels_of_traefik_1_are_ignored_unless_they_restrict_access(tmp_path):

@@ -8,11 +8,10 @@ import pytest
 
 from manor.client.push import Options, push
 from manor.delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
-from manor.delivery.errors import DeliveryError, ImageMalformed
+from manor.delivery.errors import ImageMalformed
 from manor.delivery.manifest import build, parse
 from manor.delivery.progress import LinesDisplay
 from manor.http.client import Client
-from manor.http.errors import HttpProblem
 from manor.http.service import Service, start
 from manor.kernel.id_map import IdRange
 from tests.delivery.test_receiver import Node
@@ -92,13 +91,8 @@ def test_an_invalid_attributes_file_is_refused(tmp_path, line):
         read_attributes(tmp_path)
 
 
-def dry_run(root, old_hosts, images):
-    """Against an API with three nodes, of which the old ones lack the `formats` route."""
-
-    def formats(request):
-        if request.query["node"] in old_hosts:
-            raise HttpProblem(404, "no such path")
-        return {"manifest": [1, 2]}
+def dry_run(root, images):
+    """Push against an API with three nodes."""
 
     async def run():
         service = Service(name="verwalter", version="1")
@@ -106,7 +100,6 @@ def dry_run(root, old_hosts, images):
         service.get("/v1/nodes", lambda _: dict.fromkeys("abc", node))
         service.get("/v1/status", lambda _: {"hostname": "a"})
         service.get("/v1/health", lambda _: {"ok": True})
-        service.get("/v1/delivery/formats", formats)
         server = await start(service, "127.0.0.1", 0)
         try:
             options = Options(image=root, sandbox="site", name="app.1", dry_run=True)
@@ -117,25 +110,10 @@ def dry_run(root, old_hosts, images):
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize("old_hosts", ["a", "bc"])
-def test_nodes_that_are_too_old_are_named(root, old_hosts):
-    with pytest.raises(DeliveryError, match=f"manor on {', '.join(old_hosts)} is too old"):
-        dry_run(root, old_hosts, {})
-
-
 def test_an_image_that_an_older_manor_delivered_keeps_its_id(root, capsys):
     old_id = build(root)[0].without_attributes().id
-    assert dry_run(root, "abc", {"app.1": old_id}) == 0
+    assert dry_run(root, {"app.1": old_id}) == 0
     assert f"site/app.1 ({old_id[:8]}" in capsys.readouterr().out
-
-
-def test_a_read_only_container_on_an_oci_base_still_reaches_old_nodes(root, capsys):
-    (root / "config/web.yaml").write_text("executable: /su\n")
-    assert dry_run(root, "b", {}) == 0
-    assert f"site/app.1 ({build(root)[0].without_attributes().id[:8]}" in capsys.readouterr().out
-    (root / "config/db.yaml").write_text('{"extends": "/config/image.yaml"}')
-    with pytest.raises(DeliveryError, match="too old"):
-        dry_run(root, "b", {})
 
 
 def test_a_native_image_with_a_writable_root_gets_its_modes(root):

@@ -69,7 +69,7 @@ class PlannedCluster:
         view = self.view()
         responses = {
             "/v1/status": {"leader": {"hostname": "node1"}},
-            "/v1/schedule": {"data": view.schedule},
+            "/v1/schedule": {"data": view.schedule.document},
             "/v1/nodes": view.nodes,
             "/v1/roles": view.projects | self.other_roles,
             "/v1/instances": view.instances,
@@ -77,6 +77,7 @@ class PlannedCluster:
             "/v1/problems": {"at": 0, "problems": []},
             "/cantal/v1/alerts/receivers": {"receivers": self.receivers},
             "/v1/logs/shipped/shop": [],
+            "/v1/releases/shop": {},
             "/v1/default-sandbox": DefaultSandbox(roles_from_releases=True, own_sandboxes=["shop"]),
         }
         for version, release in self._play.runtime.get("shop", {}).items():

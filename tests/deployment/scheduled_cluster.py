@@ -8,7 +8,6 @@ from manor import cli
 from manor.cli.runner import Context
 from manor.client import wait
 from manor.client.snapshot import ClusterView
-from manor.features import Feature
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from tests.client.clock import VirtualClock
@@ -19,7 +18,6 @@ class ScheduledCluster:
     """The API client of every command. Its versions are those of `simulated_cluster`."""
 
     def __init__(self, roles, monkeypatch, capsys):
-        self.features = [feature.value for feature in Feature]
         self.play = simulate(roles)
         self._capsys = capsys
         edit_input(self.play, self._keep_reports)
@@ -32,9 +30,13 @@ class ScheduledCluster:
         self._reports = {host: node["report"] for host, node in document["nodes"].items()}
 
     def get(self, path, into=object):
-        nodes = {host: {"report": report | {"features": self.features}} for host, report in self._reports.items()}
+        nodes = {host: {"report": report} for host, report in self._reports.items()}
         view = ClusterView(Schedule(self.play.schedule), msgspec.convert(nodes, dict[str, NodeInfo]))
-        responses = {"/v1/schedule": {"data": view.schedule}, "/v1/nodes": view.nodes, "/v1/roles": view.projects}
+        responses = {
+            "/v1/schedule": {"data": view.schedule.document},
+            "/v1/nodes": view.nodes,
+            "/v1/roles": view.projects,
+        }
         responses["/v1/status"] = {"leader": {"hostname": "n1"}}
         return msgspec.convert(msgspec.to_builtins(responses[path.partition("?")[0]]), into)
 

@@ -1,12 +1,10 @@
 """A deployment checks `x-manor.assets` against the image, and suggests it once for a known framework."""
 
 import shutil
-from unittest.mock import Mock
 
 import pytest
 
 from manor.config.errors import ConfigError
-from manor.deployment.assemble import assets
 from manor.deployment.assemble.assets import check_assets, suggest_assets
 from manor.model.ingress import assets as limits
 from manor.model.release import ReleaseSpec
@@ -40,7 +38,6 @@ BUILDS = {
 @pytest.fixture
 def build(project, monkeypatch):  # noqa: F811
     monkeypatch.chdir(project.root)
-    monkeypatch.setattr(assets, "nodes_without", lambda *_: [])
 
     def build(paths, keys=DOMAIN):
         shutil.rmtree(project.root / "image", ignore_errors=True)
@@ -57,7 +54,7 @@ def build(project, monkeypatch):  # noqa: F811
 
 
 def problems(release):
-    return [str(finding).partition("compose.yaml:")[2] for finding in check_assets(Mock(), release.compose, release)]
+    return [str(finding).partition("compose.yaml:")[2] for finding in check_assets(release.compose, release)]
 
 
 @pytest.mark.system
@@ -90,8 +87,6 @@ def test_a_setting_that_would_keep_nothing_or_too_much_is_refused(build, monkeyp
     release = build([NEXT], f"{right}, {DOMAIN}")
     monkeypatch.setattr(limits, "SERVICE_BYTES_MAX", 6)
     assert "name only the directory of hashed files" in problems(release)[0]
-    monkeypatch.setattr(assets, "nodes_without", lambda *_: ["node2"])
-    assert "manor on node2 is too old" in problems(release)[0]
 
 
 @pytest.mark.parametrize("value", ["/app/static", "[a, b]", "true"])

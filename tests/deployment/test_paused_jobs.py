@@ -58,14 +58,6 @@ def test_a_pause_outlasts_a_release_and_its_runs_are_not_made_up_for(cluster):
     assert count_runs(cluster) == 2
 
 
-def test_an_older_node_prevents_a_pause_but_no_stop(cluster):
-    cluster.features = []
-    assert "too old to pause" in cluster.manor("stop migrate", status=1)
-    output = cluster.manor("stop")
-    assert "site/web: stopped" in output
-    assert "scheduled jobs still run: migrate" in output
-
-
 def test_ps_names_a_schedule_that_never_matches(monkeypatch, capsys):
     cluster = ScheduledCluster(ROLES.replace("every 10m", "0 0 31 2 *"), monkeypatch, capsys)
     assert "never runs: no date matches `0 0 31 2 *`" in cluster.manor("ps -p site")

@@ -19,7 +19,6 @@ from manor.deployment.assemble.compilation import (
     Compilation,
 )
 from manor.deployment.assemble.compose_project import ComposeProject
-from manor.deployment.assemble.preflight import check_known_options
 from manor.deployment.assemble.provenance import check_provenance, check_uncommitted, record_origin
 from manor.deployment.assemble.source_hazards import env_files_changed
 from manor.deployment.findings import Review
@@ -283,22 +282,6 @@ def test_only_a_person_is_asked(monkeypatch, is_terminal, ci, asks):
     monkeypatch.setenv("CI", ci)
     assert Review.of(DeployOptions(), print).asks is asks
     assert not Review.of(DeployOptions(strict=True), print).asks
-
-
-@pytest.mark.parametrize("option", [{"schedule": "every 1h", "restore": ["load"]}, {}])
-def test_old_nodes_get_no_backup_option_that_they_reject(acme, option):
-    cluster = Cluster(acme)
-    old = {"report": {"id": "1", "hostname": "node1", "at": 0, "state_format": 2}}
-    cluster.responses["/v1/nodes?brief=1"] = {"node1": old}
-
-    def check(backup):
-        metadata = {"daemons": {}, "role": {"backups": {"data": {"command": ["dump"], **backup}}}}
-        release = release_with(metadata)
-        Review(print).report(check_known_options(cluster, release.spec.role))
-
-    check({"schedule": "every 1h"})
-    with pytest.raises(DeployFailed, match=r"manor on node1 is too old for a backup.*; run `manor setup`"):
-        check(option)
 
 
 @pytest.mark.parametrize(

@@ -171,11 +171,6 @@ def test_silence_confirms_nothing():
         printed({"a": node(routes=None)})
 
 
-def test_an_older_node_is_named():
-    note, *lines = printed({"a": {"report": {"id": "a", "hostname": "a", "at": 0}}})
-    assert note.startswith("note: a cannot confirm") and lines == [PORT, URL]
-
-
 @pytest.fixture
 def port_taken():
     """An agent of a cluster whose only node cannot open the port."""

@@ -63,8 +63,3 @@ def test_one_project_does_not_lose_its_domain_to_a_command_about_another(cluster
     cluster.manor("sandbox revoke wiki --domain status.a.test")
     cluster.follow(cluster.manor("sandbox allow wiki --domain status.a.test", status=1))
     assert "wiki may serve" in cluster.manor("sandbox allow wiki --domain status.a.test")
-
-
-def test_a_node_that_would_forget_it_as_the_leader_prevents_it(cluster):
-    cluster.features = []
-    assert "too old for --domain" in cluster.manor(ALLOW, status=1)

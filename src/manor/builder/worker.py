@@ -119,14 +119,7 @@ class Worker:
             case protocol.Sync(files, modes=modes):
                 wanted = self._copy.sync(files, modes)
                 public_key = str(self._identity.to_public())
-                return Reply(
-                    wanted=wanted,
-                    public_key=public_key,
-                    takes_pins=True,
-                    takes_whole_context=True,
-                    takes_optional_command=True,
-                    takes_shared_copies=True,
-                )
+                return Reply(wanted=wanted, public_key=public_key)
             case protocol.Upload(batch):
                 self._copy.store(batch)
             case protocol.Build():

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from manor.http.client import Client, Refused
+from manor.http.client import Client
 from manor.model.responses import Problem, Problems
 
 
@@ -18,22 +18,12 @@ class Incident(NamedTuple):
 
 
 def fetch_problems(agent: Client) -> Problems:
-    """Return `/v1/problems`. For a node too old to have it, compute the same here. Raises ClientError."""
-    try:
-        found = agent.get("/v1/problems", Problems)
-    except Refused as error:
-        if error.status != 404:
-            raise
-        from manor.client.health_snapshot import fetch_snapshot  # all the checks, which other clusters never need
-        from manor.model.health.problems import find_problems
-
-        snapshot = fetch_snapshot(agent)
-        return Problems(at=snapshot.now, problems=find_problems(snapshot))
-    return found
+    """Return the cluster's problems. Raises ClientError."""
+    return agent.get("/v1/problems", Problems)
 
 
 def group_problems(problems: Sequence[Problem]) -> list[Incident]:
-    """Group the problems as the node has linked them, and leave out the redundant ones. An older node links none."""
+    """Group the problems as the node has linked them, and leave out the redundant ones."""
     keys = {problem.key for problem in problems}
     incidents = [Incident(problem, []) for problem in problems if problem.part_of not in keys]
     parts_of = {lead.key: parts for lead, parts in incidents}

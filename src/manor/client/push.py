@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlsplit
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.client.spread import Spread, report_down
@@ -26,7 +25,6 @@ from manor.client.timeouts import FAST_POLL_S, REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting, poll, queried_node, retry
 from manor.config.errors import ManorError
 from manor.delivery import rsync
-from manor.delivery.attributes import runs_without_attributes
 from manor.delivery.batches import Range, count_bytes, read_batch
 from manor.delivery.errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.delivery.id_mapped import IdMapped, open_id_map
@@ -111,10 +109,6 @@ def _release(options: Options, image: str) -> bytes | None:
 T = TypeVar("T")
 
 
-class _Formats(msgspec.Struct):
-    manifest: list[int]
-
-
 class _Interrupted(DeliveryError):
     """The connection broke, or the node has discarded the delivery. `begin` tells where to resume."""
 
@@ -172,7 +166,7 @@ class Push:
         targets = self._targets(nodes)
         asked = self._request(self.agent, "GET", "/v1/status", None, Status).hostname
         if self.manifest.version > 1:
-            self._negotiate_format(asked, targets, nodes)
+            self._keep_stored_manifest(targets, nodes)
         self.announce(targets)
         if options.dry_run:
             return 0
@@ -225,37 +219,14 @@ class Push:
             report_down(self.display, host)
         return [host for host in having if host not in off]
 
-    def _negotiate_format(self, asked: str, targets: Sequence[str], nodes: Mapping[str, NodeInfo]) -> None:
-        """Before anything is uploaded, name the nodes that are too old for the manifest."""
+    def _keep_stored_manifest(self, targets: Sequence[str], nodes: Mapping[str, NodeInfo]) -> None:
+        """Keep the id of an image that the nodes have stored with a manifest of version 1."""
         reports = filter(None, (nodes[host].report for host in targets))
         sandboxes = (report.sandboxes.get(self.options.sandbox) for report in reports)
         held_ids = {sandbox.images[self.name] for sandbox in sandboxes if sandbox and self.name in sandbox.images}
         if held_ids and (plain := self.manifest.without_attributes()).id in held_ids:
             self.display.say(f"{self.name} is already on the cluster without file owners and modes, and stays so")
             self.manifest = plain
-            return
-        old = [asked]  # an old node cannot forward the request either
-        if self._reads_manifest(self.agent, asked):
-            with ThreadPoolExecutor(PARALLEL) as pool:
-                results = pool.map(lambda host: host == asked or self._reads_manifest(self.agent, host), targets)
-                old = [host for host, is_new in zip(targets, results, strict=True) if not is_new]
-        if old and runs_without_attributes(self.source.root):
-            self.display.say(f"{self.name} goes without file owners and modes: manor on {', '.join(old)} is too old")
-            self.manifest = self.manifest.without_attributes()
-        elif old:
-            raise DeliveryError(
-                f"{self.name} has file owners and modes, which manor on {', '.join(old)} is too old to receive; "
-                "upgrade with `manor setup`"
-            )
-
-    def _reads_manifest(self, agent: Client, host: str) -> bool:
-        try:
-            formats = self._request(agent, "GET", f"/v1/delivery/formats?node={quote(host)}", None, _Formats)
-        except Refused as error:
-            if (address := error.document.get("address")) and agent is self.agent:  # no cluster key, so no forwarding
-                return self._reads_manifest(agent.at(address), host)
-            return error.document.get("error") != "no such path"  # the delivery itself handles unreachable nodes
-        return self.manifest.version in formats.manifest
 
     def _agent_at(self, address: str) -> Client:
         port = self.agent.url.rpartition(":")[2].rstrip("/")
@@ -293,7 +264,7 @@ class Push:
                 failures, least_left = 0, left
             try:
                 on_percent = partial(self.display.node, host, "sending")
-                if ranges and not (begun.batches and self._send_batches(agent, query, ranges, on_percent)):
+                if ranges and not self._send_batches(agent, query, ranges, on_percent):
                     send(self.source, self.manifest, begun, address or host, way, self.inside, on_percent)
                 self.display.node(host, "verifying")
                 self._request(agent, *self.commit_call(query), object)
@@ -316,7 +287,8 @@ class Push:
         except NoConnection as error:
             raise _Interrupted(str(error)) from error
         except Refused as error:
-            if error.status in (404, 413):  # from an old node or a proxy in between
+            # A proxy in between may refuse the upload.
+            if error.status in (404, 413):
                 return False
             if error.status in (408, 503):
                 raise _Interrupted(str(error)) from error
@@ -398,7 +370,7 @@ def send(
     """Upload the missing objects: small ones in packs, others as symlinks that rsync follows. Raises RsyncFailed."""
     with scratch_directory() as directory:
         wanted = [manifest.objects[name] for name in begun.objects]
-        packed = write_packs(source.root, wanted, directory) if begun.packs else set()
+        packed = write_packs(source.root, wanted, directory)
         for name in set(begun.objects) - packed:
             path = os.path.join(os.fsencode(source.root), manifest.objects[name].path)
             os.symlink(path, os.path.join(os.fsencode(directory), name.encode()))

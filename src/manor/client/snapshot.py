@@ -41,7 +41,7 @@ def fetch_schedule(agent: _Agent) -> Schedule:
 
 
 class ClusterView(ClusterServices, frozen=True):
-    """The cluster as a client reads it, from routes that older nodes have too."""
+    """The cluster as a client reads it."""
 
     @classmethod
     def fetch(cls, agent: Client) -> ClusterView:

@@ -20,7 +20,8 @@ from manor.delivery.progress import Display, say_once
 from manor.http.client import Client
 from manor.model.responses import NodeInfo
 
-FIRST_POLL_S: Final = 0.03  # between requests to an older node, which responds at once; grows by half up to POLL_S
+# The least time between two requests grows by half, from the first value to the second.
+FIRST_POLL_S: Final = 0.03
 POLL_S: Final = 0.2
 REPEAT_EVERY_S: Final = 5.0
 ERROR_PERSISTS_S: Final = 5.0  # a reported error may be that of an earlier attempt

@@ -26,7 +26,7 @@ OCI_CONFIG: Final = "config/image.yaml"
 ID_MAX: Final = 65_535
 
 _SYNTAX: Final = re.compile(rb"([0-7]{1,4}) ([0-9]{1,5}):([0-9]{1,5})")
-_CONFIG_KEY: Final = re.compile(rb"""\b(executable|extends|writable[-_]root)["']?\s*:""")
+_WRITABLE_ROOT: Final = re.compile(rb"""\bwritable[-_]root["']?\s*:""")
 
 
 class Attributes(Struct, frozen=True):
@@ -49,24 +49,17 @@ class Attributes(Struct, frozen=True):
 
 def uses_attributes(root: Path) -> bool:
     """Whether owners and modes can matter to an image: it is a layer, or has an OCI config or a writable root."""
-    return any(os.path.lexists(root / name) for name in (LAYER_FILE, OCI_CONFIG)) or b"writable-root" in _config_keys(
-        root
-    )
+    return any(os.path.lexists(root / name) for name in (LAYER_FILE, OCI_CONFIG)) or _names_writable_root(root)
 
 
-def runs_without_attributes(root: Path) -> bool:
-    """Whether an OCI image is only the base for configs with a read-only root, which older nodes can run too."""
-    return _config_keys(root) == {b"executable"}
-
-
-def _config_keys(root: Path) -> set[bytes]:
-    """The telling keys in the image's own configs. A text search, because this package does not know lithos' format."""
-    keys: set[bytes] = set()
+def _names_writable_root(root: Path) -> bool:
+    """Search the image's configs as text, because this package does not know lithos' format."""
     for file in root.glob("config/*.yaml"):
-        with contextlib.suppress(OSError):  # lithos reports unreadable configs
-            if file != root / OCI_CONFIG and file.is_file():
-                keys.update(key.replace(b"_", b"-") for key in _CONFIG_KEY.findall(file.read_bytes()))
-    return keys
+        # lithos reports unreadable configs.
+        with contextlib.suppress(OSError):
+            if file.is_file() and _WRITABLE_ROOT.search(file.read_bytes()):
+                return True
+    return False
 
 
 def format_attributes(entries: Iterable[tuple[bytes, Attributes]]) -> bytes:

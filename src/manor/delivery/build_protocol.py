@@ -8,7 +8,8 @@ from typing import Final, Literal
 
 import msgspec
 
-VERSION: Final = 1  # a client builds only on nodes with its own version of these messages
+# A client builds only on nodes with its own version of these messages.
+VERSION: Final = 2
 ENABLED_FILE: Final = "/etc/manor/builds.enabled"  # exists while the cluster record enables builds
 CONFIG: Final = Path("/etc/manor/builds.yaml")  # root's limits; optional
 # The Debian package of each program that a node needs for builds.
@@ -58,7 +59,7 @@ class Build(msgspec.Struct, tag=True):
     containers: list[str]
     refresh: bool
     credentials: bytes  # `Credentials`, encrypted for the worker, because another node may forward them
-    labels: dict[str, str] = {}  # what the output calls the containers; an older node ignores them
+    labels: dict[str, str] = {}  # what the output calls the containers
 
 
 class Credentials(msgspec.Struct):
@@ -90,10 +91,6 @@ class Reply(msgspec.Struct, omit_defaults=True):
     images: list[str] | None = None  # once the build has succeeded
     files: dict[str, bytes] = {}
     content: bytes = b""
-    takes_pins: bool = False  # in reply to `Sync`: its vagga knows the steps' option `pins`
-    takes_whole_context: bool = False  # in reply to `Sync`: it knows `Sync.modes` and `Credentials.files`
-    takes_optional_command: bool = False
-    takes_shared_copies: bool = False
 
 
 Message = Poll | Sync | Upload | Build | Describe | Export

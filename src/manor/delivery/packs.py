@@ -1,7 +1,7 @@
 """Pack files: many small objects in one upload, because creating a file costs more than copying a small one.
 
 A pack is a sequence of records: an object's name, a newline, and its content, whose size the manifest gives. Packs
-exist only during an upload, and only if the node's response to `begin` has `"packs": true`.
+exist only during an upload.
 """
 
 from __future__ import annotations

@@ -28,15 +28,13 @@ from manor.http.client import Client, Refused
 
 
 class BegunDelivery(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's response to `begin`. An older node accepts neither packs nor batches."""
+    """A node's response to `begin`."""
 
     state: str = "wanted"  # or "have"
     objects: list[str] = []
     offsets: dict[str, int] = {}  # of the objects that have partly arrived
     staging: str = ""  # where rsync puts them, as `user`
     user: str = ""
-    packs: bool = False
-    batches: bool = False
 
 
 def wanted_ranges(manifest: Manifest, begun: BegunDelivery) -> list[Range]:

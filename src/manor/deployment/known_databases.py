@@ -42,7 +42,8 @@ def _written_sources(release: ReleaseSpec) -> dict[str, dict[str, PurePosixPath]
 
 
 def _sources_of(mounts: ServiceMounts) -> dict[str, PurePosixPath]:
-    if not mounts.by_path:  # an older manor has recorded only the names
+    # A release stored by 1.0.0 or earlier may have only the names.
+    if not mounts.by_path:
         return {volume: PurePosixPath(volume) for volume in mounts.volumes}
     return {path: mount.source for path, mount in mounts.by_path.items() if not mount.read_only}
 

@@ -17,7 +17,7 @@ _RoleDocuments = dict[str, dict[str, object] | None]
 
 
 def fetch_roles(agent: Client | Connection) -> dict[str, RoleInfo]:
-    """Return all roles. An older node passes on whatever a custom scheduler wrote, so they are read leniently."""
+    """Return all roles. A custom scheduler may have written anything, so they are read leniently."""
     roles = agent.get("/v1/roles", _RoleDocuments)
     return {name: convert_leniently(role or {}, RoleInfo) for name, role in roles.items()}
 
@@ -52,20 +52,20 @@ def origins_path(project: str) -> str:
     return f"/v1/releases/{project}"
 
 
-def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None] | None:
-    """Version -> where it came from. None if the node is too old to record origins."""
-    return fetch_if_known(agent, origins_path(role), dict[str, Origin | None])
+def fetch_origins(agent: Client | Connection, role: str) -> dict[str, Origin | None]:
+    """Return where each version came from."""
+    return agent.get(origins_path(role), dict[str, Origin | None])
 
 
 ENABLE: Final = "manor setup --default-sandbox"
 
 
 def fetch_default_sandbox(agent: Client | Connection) -> DefaultSandbox:
-    return fetch_if_known(agent, "/v1/default-sandbox", DefaultSandbox) or DefaultSandbox()
+    return agent.get("/v1/default-sandbox", DefaultSandbox)
 
 
 def fetch_if_known(agent: Client | Connection, path: str, into: type[_T]) -> _T | None:
-    """Return a response, or None if the node is too old for the route."""
+    """Return a response, or None if the node lacks the route, as one without lithos does."""
     try:
         return agent.get(path, into)
     except Refused as error:

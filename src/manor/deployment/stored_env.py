@@ -9,15 +9,11 @@ import msgspec
 from manor.client import changes
 from manor.client.connection import Connection
 from manor.config.errors import ManorError
-from manor.deployment.node_features import describe_too_old, nodes_without
-from manor.features import Feature
 from manor.model.stored_env import EnvEdit, EnvEntry, ProjectEnv
 
 
 def fetch_env(connection: Connection, project: str) -> ProjectEnv:
-    """Return what a majority of the nodes has stored. An older node could neither count as one nor keep a copy."""
-    if outdated := nodes_without(connection, Feature.STORED_ENV):
-        raise ManorError(describe_too_old(outdated, "for `manor env`"))
+    """Return what a majority of the nodes has stored."""
     return connection.get(f"/v1/projects/{project}/env", ProjectEnv)
 
 

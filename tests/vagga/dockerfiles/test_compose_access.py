@@ -14,7 +14,7 @@ from manor.compose.images import base_containers, project_root
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service
-from manor.compose.yaml_output import Tagged, dump
+from manor.compose.yaml_output import dump
 from manor.config.errors import ManorError
 from manor.delivery.build_protocol import Reply
 from manor.deployment.assemble import node_build
@@ -159,15 +159,6 @@ def test_a_node_that_would_drop_dotenv_is_not_used_and_never_sees_it(project):
         build.build(Mock(), refresh=False)
     sent = b"".join(call.args[2] for call in agent.ask.call_args_list)
     assert (b"app/Dockerfile" in sent, b".env" in sent) == (True, False)
-
-
-def test_an_older_node_gets_no_option_that_it_would_refuse():
-    step = Tagged("ImageConfig", {"user": "app", "optional-command": True})
-    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply()).value == {"user": "app"}
-    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply(takes_optional_command=True)) is step
-    step = Tagged("Copy", {"path": "/a", "shared": True})
-    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply()).value == {"path": "/a"}
-    assert node_build.NodeBuild._step_for_node(Mock(), step, Reply(takes_shared_copies=True)) is step
 
 
 def test_docker_gets_no_context_that_would_drop_a_stage(project):

@@ -8,8 +8,8 @@ from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.cli.doctor.problems import check_problems
 from manor.cli.nodes import status
-from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems
+from manor.client.usage import fetch_usage
 from manor.http.client import Client, ClientError
 from manor.model.health.usage import QUERIES
 from manor.model.responses import Decisions

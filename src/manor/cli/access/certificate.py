@@ -13,8 +13,6 @@ from manor.client.tables import span_ms
 from manor.client.wait import to_stderr
 from manor.config.errors import ManorError
 from manor.deployment.execute.ingress_changes import wait_for_certificates
-from manor.deployment.node_features import require_feature
-from manor.features import Feature
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Refused
 from manor.model.responses import CertificateInfo
@@ -67,8 +65,6 @@ def _request(context: Context) -> list[CertificateInfo]:
         with recording:
             certificates = agent.send(method, path, body, list[CertificateInfo])
     except Refused as error:
-        if error.status == 404:
-            require_feature(agent, Feature.CERTIFICATES, "for certificates")
         files = f"{', '.join(options.arguments)}: " if options.action == "add" else ""
         raise ManorError(f"{files}{error.document.get('error', error)}") from None
     if pem.count("-----BEGIN CERTIFICATE-----") == 1:

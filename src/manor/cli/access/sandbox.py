@@ -7,7 +7,6 @@ import os
 import re
 from collections.abc import Mapping
 from functools import partial
-from typing import Final
 
 import msgspec
 
@@ -19,25 +18,19 @@ from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
 from manor.container.plan import CAPABILITIES
-from manor.deployment.assemble.formats import require_current_nodes
 from manor.deployment.execute.ingress_changes import wait_for_refusals, wait_for_withdrawal
 from manor.deployment.execute.updates import apply_action
-from manor.deployment.node_features import require_feature
 from manor.deployment.queries import ENABLE, fetch_default_sandbox
-from manor.features import Feature
 from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
 from manor.model.allowances import Allowances
 from manor.model.allowed_domains import is_exact_domain
 from manor.model.cluster_actions import AllowDomain
-from manor.model.responses import NodeInfo
 from manor.provision.members import refresh_members
 from manor.provision.revocation import Revocation
 from manor.provision.sandboxes import allow, revoke
 
 # The container formats that came with these sandbox options.
-_HOST_NETWORK_FORMAT: Final = 3
-_SET_ID_FORMAT: Final = 4
 
 
 def _name(text: str) -> str:
@@ -136,24 +129,12 @@ def _named_grants(options: argparse.Namespace) -> Allowances:
     )
 
 
-def _require_readers(context: Context, named: Allowances) -> None:
-    """Raise DeployFailed if a node is too old for these allowances.
-
-    An older node would reject a whole sandbox for an option that it does not know.
-    """
-    if named.host_ports or named.host_network or named.direct_ports or named.set_id:
-        nodes = context.agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-        require_current_nodes(nodes, _SET_ID_FORMAT if named.set_id else _HOST_NETWORK_FORMAT)
-
-
 def _allow(context: Context) -> None:
     options = context.options
     needed = msgspec.structs.replace(_named_grants(options), memory=options.memory, pids=options.pids)
     if needed == Allowances() and not options.domain:
         context.usage_error("name what to allow, for example `--port 25`")
-    _require_readers(context, needed)
     if options.domain:
-        require_feature(context.agent, Feature.ALLOWED_DOMAINS, "for --domain")
         for domain, project in _current_domains(context).items():
             if domain in options.domain and project != options.name:
                 remedy = f"first run `manor sandbox revoke {project} --domain {domain}`"

@@ -43,7 +43,7 @@ def enable_arguments(parser: Parser) -> None:
     add("--schedule", type=_schedule, help="a cron expression in UTC, or `every 6h` (default: 17 2 * * *)")
     add("--drill-schedule", type=_drill_schedule, help="the same for restore drills, or `never` (default: 47 4 * * 0)")
     add("--keep", type=_retention, help="the retention (default: last=3,daily=7,weekly=4,monthly=6)")
-    text = "how long any moment can be restored, or `off` (default: 7d, or off if an older manor has enabled backups)"
+    text = "how long any moment can be restored, or `off` (default: 7d, or off if 1.0.0 or earlier has enabled backups)"
     add("--window", type=_window, help=text)
     add("--key-file", metavar="FILE", type=Path, help="the recovery key of an existing repository")
     add("--ssh-key", metavar="FILE", type=Path, help="for SFTP: a private key without a passphrase")
@@ -188,10 +188,6 @@ def enable(context: Context) -> None:
     print(f"every volume is backed up {_describe_schedule(schedule)} (UTC); `manor backup now` takes a backup at once")
     if not window_s:
         print("only those backups can be restored; with `--window 7d`, any moment of the last week can")
-    elif older := [name for name, response in zip(survey.configured, found, strict=True) if not response.is_continuous]:
-        context.warn(
-            f"continuous backups need a newer manor on {', '.join(older)}; run `manor setup`, then repeat this"
-        )
     else:
         start = "once the repository can be written" if unwritable else "now"
         print(f"continuous backups begin {start}, and keep {span_ms(1000 * window_s)}; `manor backup list` shows them")

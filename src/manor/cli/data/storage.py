@@ -112,13 +112,12 @@ def _remove(context: Context) -> None:
 
 
 def _require_damage(agent: Client, key: str) -> ReplicatedVolume:
-    """Return the volume if its node has observed damage. An older leader would give it up without that."""
+    """Return the volume if its node has observed damage."""
     volume = wait_for_attachment_error(agent, key)
     if not volume.is_damaged:
         raise ManorError(
             f"{volume.node} cannot attach {key} ({volume.error}), but has found no damage, so nothing was changed; "
-            "if an unreachable node still holds it, reconnect that node or power it off; "
-            "if the nodes run an older manor, which reports no damage, run `manor setup`"
+            "if an unreachable node still holds it, reconnect that node or power it off"
         )
     return volume
 

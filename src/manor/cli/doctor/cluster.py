@@ -67,8 +67,9 @@ def _remote_findings(remote: Remote) -> Iterator[Finding]:
     problems = [row for row in rows if row["verdict"] != "ok"]
     for row in problems:
         severity = Severity.ERROR if row["verdict"] == "lacking" else Severity.WARNING
-        message = row.get("message", row["text"])  # an older node has the remedy only in its text
-        yield Finding(severity, message, f"{remote.login}: {row['what']}", row.get("remedy", ""))
+        yield Finding(
+            severity, row.get("message", row["text"]), f"{remote.login}: {row['what']}", row.get("remedy", "")
+        )
     if not problems:
         yield Finding(Severity.PASSED, "all checks passed", remote.login)
 

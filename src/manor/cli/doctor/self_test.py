@@ -21,7 +21,8 @@ from manor.provision.proof import run_group, run_self_test
 from manor.provision.remote import Remote, connection_errors
 from manor.trust.keys import CLUSTER_KEY_FILE
 
-SKIP_VARIABLE: Final = "MANOR_DOCTOR_SKIP_SELF_TEST"  # not an option, which an older node would reject
+# It is no option, because `manor doctor` examines nodes of any release.
+SKIP_VARIABLE: Final = "MANOR_DOCTOR_SKIP_SELF_TEST"
 _SEVERITIES: Final = {
     protocol.Outcome.FAILED: Severity.ERROR,
     protocol.Outcome.WARNING: Severity.WARNING,

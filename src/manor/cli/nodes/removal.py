@@ -192,9 +192,9 @@ class NodeRemoval:
                 self._evacuate(host, access, moves)
                 wait_for_moves(agent, name)  # the scheduler's view is ahead of the containers and of replicated volumes
             self._wait_for_runs(agent, host)
-            if self._leave_while_running(agent, name):
-                return
-        elif name not in view.running:
+            self._leave_while_running(agent, name)
+            return
+        if name not in view.running:
             self._confirm(view.risks_of_forgetting([name]))
         note_departure(name)
         if is_reachable:
@@ -256,18 +256,16 @@ class NodeRemoval:
         connection = Connection(agent, partial(self.display.node, host.login))
         connection.wait(partial(_runs_ended, host.name), within_s=DRAINED_WITHIN_S, quiet_s=0, error=SetupFailed)
 
-    def _leave_while_running(self, agent: Client, name: str) -> bool:
-        """Leave the quorum with the node's own vote, which two nodes need. False if the leader is too old for that."""
-        if "former_ids" not in agent.get("/v1/nodes?brief=1", dict[str, dict[str, object]]).get(name, {}):
-            return False
-        with contextlib.suppress(ClientError):  # an older leader that has removed itself refuses the repetition
+    def _leave_while_running(self, agent: Client, name: str) -> None:
+        """Leave the quorum with the node's own vote, which two nodes need."""
+        # A leader that removes itself may not respond any more. The wait shows the result.
+        with contextlib.suppress(ClientError):
             change_node(agent, RemoveNode(node=name, abandon_volumes=self.abandon_volumes))
         note_departure(name)
         within_s = FORGOTTEN_WITHIN_S
         Connection(agent).wait(
             partial(node_left, name), within_s=within_s, unknown_within_s=within_s, error=SetupFailed
         )
-        return True
 
     def _check_last_node(self, host: Host) -> None:
         has_runs = False

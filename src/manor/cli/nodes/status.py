@@ -17,9 +17,9 @@ import msgspec
 from manor.cli.runner import Command, Context, Parser
 from manor.client.clocks import compare_with_this_computer
 from manor.client.conditions.rollout_status import describe_step
-from manor.client.health_snapshot import fetch_usage
 from manor.client.problems import fetch_problems, format_remedy, group_problems
 from manor.client.tables import plain
+from manor.client.usage import fetch_usage
 from manor.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, Refused

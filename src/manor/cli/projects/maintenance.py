@@ -10,9 +10,7 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.deployment.execute.ingress_changes import wait_for_maintenance
 from manor.deployment.execute.updates import apply_action
-from manor.deployment.node_features import require_feature
 from manor.deployment.services import long_running
-from manor.features import Feature
 from manor.model.actions import SetMaintenance
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 
@@ -45,8 +43,6 @@ def _run(context: Context) -> None:
     file = options.page or (DEFAULT_PAGE if DEFAULT_PAGE.is_file() else None)
     page = _read_page(file) if is_on and file else None
     long_running(context.connection.view(needs_leader=True), project, names)
-    if is_on:
-        require_feature(context.agent, Feature.MAINTENANCE, "for this")
     services = ", ".join(names) or "all services"
     with changes.attempt(project, f"{project}: maintenance is set to {options.mode} for {services}"):
         apply_action(context.connection, SetMaintenance(role=project, on=is_on, daemons=names, page=page))

@@ -10,9 +10,8 @@ from manor.cli.runner import Command, Context, Parser
 from manor.client.conditions.verdict import fetch_releases
 from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError, shortened, visible
-from manor.deployment.queries import fetch_origins
 from manor.model.verdict import Verdict
-from manor.model.views.releases import ReleaseInfo, list_releases
+from manor.model.views.releases import ReleaseInfo
 
 SUBJECT_MAX: Final = 40
 _CHANGES_MAX: Final = 3
@@ -70,15 +69,9 @@ def _describe_verdict(verdict: Verdict) -> Iterator[str]:
 
 def _fetch(context: Context) -> list[ReleaseInfo]:
     project = context.project.name
-    view = ClusterView.fetch(context.agent)
-    role = view.project(project)
-    releases = fetch_releases(context.agent, project)
-    if releases is not None:
-        return releases
-    origins = fetch_origins(context.agent, project)
-    unknown = "times and commits" if origins is None else "changes and verdicts"
-    context.warn(f"the nodes are too old to tell {unknown}; upgrade them with `manor setup`")
-    return list_releases(role, view.schedule.state_of(project), origins or {})
+    # This raises for a project that is not deployed.
+    ClusterView.fetch(context.agent).project(project)
+    return fetch_releases(context.agent, project)
 
 
 def _run(context: Context) -> None:

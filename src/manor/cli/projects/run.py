@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import (
-    REQUIRE_NEW_NODE,
     add_process_options,
     apply_input_option,
     process_flags,
@@ -19,7 +18,7 @@ from manor.cli.services.containers import (
     require_root,
     script_command,
 )
-from manor.cli.services.run_containers import pin_written_volumes, run_attached, tracks_runs, wait_until_listed
+from manor.cli.services.run_containers import pin_written_volumes, run_attached, wait_until_listed
 from manor.client.snapshot import ClusterView
 from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
@@ -30,7 +29,6 @@ from manor.deployment.runs.one_off import deployed_setup, per_node_volumes, plan
 from manor.deployment.runs.setup_release import wait_for_pins
 from manor.model.role_state import Setup
 from manor.model.views.runs import run_name
-from manor.shell import shell_script
 
 
 def _arguments(parser: Parser) -> None:
@@ -96,8 +94,6 @@ def _plan_and_run(context: Context) -> int:
         view = wait_for_pins(context.agent, project, set(setup.volumes) - per_node_volumes(view, project))
     plan = plan_one_off(view, project, service, setup, reachable_hosts(context))
     words = [*flags, *plan.words, *options.words]
-    if not tracks_runs(view, plan.node):
-        return _run_on_old_node(context, plan.node, f'{REQUIRE_NEW_NODE}exec lithos_cmd --one-off "$@"', ["sh", *words])
     if not options.words and options.entrypoint is None:
         words = [*claim_run(context.agent, view, project, service, plan.node), *words]
     attached = [] if options.detach else ["--attached"]  # a declared command, such as a migration, outlives its reader
@@ -151,13 +147,6 @@ def _run_container(context: Context, project: str, service: str, node: str, word
     return status
 
 
-def _run_on_old_node(context: Context, node: str, script: str, words: Sequence[str]) -> int:
-    if context.options.detach:
-        raise ManorError(f"manor on {node} is too old for --detach; upgrade it with `manor setup`")
-    host = reachable_hosts(context)[node]
-    return subprocess.run(script_command(context, host, script, words, terminal=not context.options.no_tty)).returncode
-
-
 def _names_a_role(context: Context, view: ClusterView) -> bool:
     """Return whether this is the form `ROLE COMMAND`. A service of the selected project wins over another role."""
     name = context.options.service
@@ -181,8 +170,6 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
         known = sorted({command for node in hosts for command in view.schedule.commands_on(node, role)})
         raise ManorError(f"`{role}` has no command `{words[0]}`; it has {', '.join(known) or 'none'}")
     sandbox = view.schedule.sandbox_of(role)
-    if not tracks_runs(view, node):
-        return _run_on_old_node(context, node, shell_script("run_declared"), [role, sandbox, *words])
     flags = [] if context.options.detach else ["--tee"]
     if len(words) == 1:
         flags += claim_run(context.agent, view, role, words[0], node)

@@ -14,13 +14,11 @@ from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.deployment.change import accept_changes, carry_out
 from manor.deployment.execute.scaling import send_counts
-from manor.deployment.node_features import require_feature
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
 from manor.deployment.services import long_running
 from manor.deployment.state import read_state
-from manor.features import Feature
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import COUNT_MAX
 
@@ -62,14 +60,6 @@ def _stop(context: Context) -> None:
     if view.is_setup_only(project):  # the others have not started, and the deployment must not leave them stopped
         services = [service for service in services if service.wanted]
         jobs = []
-    if jobs:
-        try:
-            require_feature(context.agent, Feature.PAUSED_JOBS, "to pause a schedule")
-        except ManorError as error:
-            if daemons != others:  # a job was named that has no run to stop either
-                raise
-            context.warn(f"scheduled jobs still run: {', '.join(jobs)}; {error}")
-            jobs = []
     counts = dict.fromkeys([*jobs, *(service.service for service in services)], 0)
     wanted = Wanted(counts=counts, stopped_runs=tuple(run.name for run in runs))
     change = Change(read_state(view, project), wanted)

@@ -8,7 +8,6 @@ import shlex
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Final
 
 from manor.cli.runner import Context, Parser
 from manor.client.wait import Waiting, announce_if_slow
@@ -17,9 +16,6 @@ from manor.model.responses import NodeInfo, Status
 from manor.provision.clusters import Host
 from manor.provision.new_members import learn_logins
 from manor.provision.remote import CONNECTIONS_AT_ONCE
-from manor.shell import shell_script
-
-REQUIRE_NEW_NODE: Final = shell_script("require_one_off")
 
 
 def add_process_options(parser: Parser) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
 from manor.cli.services.exec import instance_command
-from manor.cli.services.run_containers import pin_written_volumes, tracks_runs
+from manor.cli.services.run_containers import pin_written_volumes
 from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
@@ -95,8 +95,6 @@ def _one_off(context: Context, service: _StoppedService, flag: str) -> tuple[str
     hosts = reachable_hosts(context)
     allowed = [name for name in hosts if context.options.node in (None, name)]
     plan = plan_one_off(service.view, service.project, service.name, service.setup, allowed)
-    if not tracks_runs(service.view, plan.node):
-        raise ManorError(f"`{service.name}` does not run; start it, or upgrade {plan.node} with `manor setup`")
     script = 'exec lithos_cmd --one-off --entrypoint= "$@"'
     start = ["sh", flag, *_user_flags(context), *plan.words]
     return plan.node, lambda words: script_command(context, hosts[plan.node], script, [*start, *words], terminal=False)

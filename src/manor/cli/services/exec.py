@@ -9,7 +9,6 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import (
-    REQUIRE_NEW_NODE,
     add_instance_options,
     add_process_options,
     apply_input_option,
@@ -51,7 +50,7 @@ def instance_command(
     schedule = fetch_schedule(context.agent)
     reachable = [name for name in hosts if options.node in (None, name)]
     node, instances = choose_instances(schedule, *context.project.service(service, schedule), reachable, options.index)
-    script = REQUIRE_NEW_NODE + shell_script("exec") if flags else shell_script("exec")
+    script = shell_script("exec")
     return lambda words: script_command(
         context, hosts[node], script, [" ".join(instances), *flags, *words], terminal=terminal
     )

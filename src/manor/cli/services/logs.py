@@ -10,7 +10,6 @@ import os
 import re
 import sys
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
@@ -30,10 +29,10 @@ from manor.config.units import parse_duration
 from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
 from manor.findings import warn
 from manor.http.agent_clock import cluster_time
-from manor.http.client import Client, NoAnswer, NoConnection, Refused
+from manor.http.client import Client, NoConnection, Refused
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.names import name_instance
-from manor.model.output_page import CONTEXT_MAX, LINES_MAX, LineFilter, OutputLine, OutputPage, OutputQuery, printable
+from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputLine, OutputPage, OutputQuery, printable
 from manor.model.responses import NodeInfo, Status
 
 POLL_INTERVAL_S: Final = 0.5
@@ -187,13 +186,7 @@ def _parse_time(text: str) -> _Time:
 
 def _read_access(agent: Client, role: str, node: str, **question: object) -> OutputPage:
     path = f"/v1/logs/access/{quote(role, safe='')}?{urlencode({'node': node, **question})}"
-    try:
-        return agent.get(path, OutputPage)
-    except Refused as error:
-        if error.status != 404:
-            raise
-        read_output(agent, role, node, last=1)  # raises if it is the project that is unknown, rather than the route
-        raise NoAnswer("an older version keeps no access log; run `manor setup`") from None
+    return agent.get(path, OutputPage)
 
 
 class _NodeLog:
@@ -208,8 +201,6 @@ class _NodeLog:
         self.instances: set[str] = set()
         self.source = self._role, self._query = role, query
         self._cursor: str | None = None
-        self._is_legacy = False
-        self._filters: dict[str, LineFilter] = defaultdict(lambda: LineFilter(query))
 
     def read(self, agent: Client) -> Iterator[tuple[str, OutputLine]]:
         """Return the lines available now. The first page is fetched at once, further ones on demand."""
@@ -218,10 +209,7 @@ class _NodeLog:
 
     def _lines(self, agent: Client) -> Iterator[OutputLine]:
         try:
-            if not self._is_legacy:
-                yield from self._search(agent)
-            if self._is_legacy:
-                yield from self._search_locally(agent)
+            yield from self._search(agent)
             self.error = None
         except (NoConnection, Refused) as error:
             self.is_unknown = isinstance(error, Refused) and error.status == 404 and self._cursor is None
@@ -234,10 +222,6 @@ class _NodeLog:
         while True:
             position = {} if self._cursor is None else {"after": self._cursor}
             page = self._read_page(agent, self._role, self.name, **parameters, **position)
-            if not page.filtered:
-                warn(f"{self.name}: runs an older version: searches are slower and omit lines without a newline")
-                self._is_legacy = True
-                return
             self._cursor = page.next
             self.instances = set(page.instances)
             self.truncated |= page.truncated
@@ -246,32 +230,6 @@ class _NodeLog:
             yield from page.lines
             if not page.more:
                 return
-
-    def _search_locally(self, agent: Client) -> list[OutputLine]:
-        """Download the whole range from a node that cannot filter, and filter it here."""
-        query = self._query
-        cursor = self._cursor
-        last = query.last if cursor is None else None
-        if cursor is None and (query.since or query.until or query.grep or last in (None, LINES_MAX)):
-            cursor = f"0-{max(0, query.since - 1)}"  # a node resumes an unknown cursor after the time that it ends in
-        process, _, index = query.process.rpartition(".")
-        process = process if index.isdecimal() else query.process
-        lines: list[OutputLine] = []
-        short_pages = 0
-        while short_pages < 2:  # such a node also ends a page at an unfinished line in a rotated file
-            position = {"last": (last or 0) + 1} if cursor is None else {"after": cursor}
-            page = read_output(agent, self._role, self.name, process=process, **position)
-            cursor = page.next
-            short_pages = short_pages + 1 if len(page.lines) < LINES_MAX else 0
-            for line in page.lines:
-                self.instances.add(line.instance)
-                if query.selects(line.instance) and line.at <= (query.until or line.at):
-                    lines += self._filters[line.instance].feed(line)
-        self._cursor = cursor
-        lines.sort(key=lambda line: line.at)
-        omitted = 0 if last is None else max(0, len(lines) - last)
-        self.truncated |= omitted > 0
-        return lines[omitted:]
 
 
 def _follow(connection: Connection, nodes: Sequence[_NodeLog], printer: _Printer) -> None:

@@ -123,7 +123,8 @@ def _add_problems(context: Context, view: ClusterView, services: list[ServiceSta
         return
     try:
         problems = context.agent.get("/v1/problems", Problems).problems
-    except ClientError:  # an older node lacks the route
+    except ClientError:
+        # The listing is still of use without them.
         return
     for problem in problems:
         if problem.role not in projects or problem.kind not in _SHOWN_PROBLEMS:

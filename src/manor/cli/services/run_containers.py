@@ -26,12 +26,6 @@ _OUTPUT_WITHIN_S: Final = 10.0
 _RUNS_END_WITHIN_S: Final = 120.0
 
 
-def tracks_runs(view: ClusterView, node: str) -> bool:
-    """Return whether the node is new enough to list and stop these containers."""
-    report = view.nodes[node].report if node in view.nodes else None
-    return report is not None and report.commands is not None
-
-
 def run_attached(context: Context, node: str, name: str, command: Sequence[str]) -> int:
     """Run the local command of a container and return its status. A signal stops the container; a second kills it."""
     received: list[int] = []

@@ -1,6 +1,6 @@
 """Conditions on the nodes' ingress: whether it has applied a change.
 
-A node without a report has not confirmed anything, and its nginx goes on serving. One that is too old to tell is not
+A node without a report has not confirmed anything, and its nginx goes on serving. One without an ingress is not
 awaited.
 """
 
@@ -93,8 +93,6 @@ def certificates_served(snapshot: ClusterSnapshot) -> Outcome[Unconfirmed]:
     listed = snapshot.get("/v1/certificates", list[CertificateInfo])
     used = [certificate for certificate in listed if certificate.role and certificate.not_after]
     checksums = {certificate.domain: certificate.checksum for certificate in used if certificate.checksum is not None}
-    if len(checksums) < len(used):  # the leader is too old
-        return Done(Unconfirmed([], []))
     digest = certificates_digest(checksums)
 
     def has_confirmed(_node: str, report: NodeReport | None) -> bool:
@@ -106,7 +104,7 @@ def certificates_served(snapshot: ClusterSnapshot) -> Outcome[Unconfirmed]:
 
 
 def has_routes_applied(report: NodeReport | None, scheduled: Sequence[Route]) -> bool:
-    """Return whether a node has applied the scheduled routes, or is too old to tell."""
+    """Return whether a node has applied the scheduled routes, or has no ingress."""
     return report is not None and (report.ingress is None or has_applied(report.ingress, scheduled))
 
 

@@ -18,7 +18,6 @@ from manor.client.conditions.target_ports import ClosedTarget, TargetsOpen
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SCHEDULED_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting
-from manor.features import Feature, has_feature
 from manor.http.agent_clock import cluster_time
 from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.route_options import RouteOptions
@@ -39,7 +38,6 @@ class RouteReport(msgspec.Struct):
     urls: list[str] = []
     warnings: list[str] = []
     failures: list[str] = []
-    too_old: set[str] = set()  # nodes that cannot tell, and count as serving
 
 
 class _Obstacle(msgspec.Struct, frozen=True):
@@ -55,8 +53,7 @@ class _Survey(msgspec.Struct):
     restrictions: dict[str, set[str]] = msgspec.field(default_factory=lambda: defaultdict(set))
     unprotected: set[str] = set()  # nodes that may still serve a route without its protection
     unconfirmed: set[str] = set()
-    too_old: set[str] = set()
-    with_listeners: set[str] = set()  # the nodes that can list their instances' ports
+    reporting: set[str] = set()
     testing: set[str] = set()  # the nodes that do not know yet whether a service speaks HTTPS
     warnings: list[str] = []
     is_schedule_behind: bool = False
@@ -92,7 +89,7 @@ class RoutesServed:
             if behind.value:
                 nodes = name_nodes(behind.value)
                 self._survey.warnings.append(f"the new instances may not be reachable through {nodes} yet")
-            self._targets = TargetsOpen(self._routes, self._survey.with_listeners)
+            self._targets = TargetsOpen(self._routes, self._survey.reporting)
         closed = self._targets(snapshot)
         if not isinstance(closed, Done):
             return closed
@@ -125,7 +122,7 @@ def _survey(routes: Sequence[Route], schedule: Schedule, nodes: Mapping[str, Nod
     alive = {name: node.report for name, node in nodes.items() if node.state == "alive"}
     reports = {name: report for name, report in alive.items() if _has_ingress(report)}
     current = {name for name, report in reports.items() if has_routes_applied(report, scheduled)}
-    survey.with_listeners = {name for name, own in alive.items() if own and has_feature(own, Feature.LISTENERS)}
+    survey.reporting = {name for name, report in alive.items() if report}
     survey.warnings += port_warnings(routes, reports, schedule)
     survey.warnings += _maintenance_warnings(routes, reports.values())
     for index, route in enumerate(routes):
@@ -169,11 +166,8 @@ def _has_ingress(report: NodeReport | None) -> bool:
 
 
 def _find_obstacle(route: Route, port: str, node: str, report: NodeReport | None, survey: _Survey) -> _Obstacle | None:
-    """Return why a node does not serve a route on a port. Notes in `survey` if it cannot tell, or cannot yet."""
-    if report is not None:
-        if report.ingress is None:
-            survey.too_old.add(node)
-            return None
+    """Return why a node does not serve a route on a port. Notes in `survey` if it cannot tell yet."""
+    if report is not None and report.ingress is not None:
         for fault in report.ingress.faults:
             is_of_role = not fault.roles or route.role in fault.roles
             if is_of_role and fault.port in (None, port) and fault.domain in (None, route.domain):
@@ -202,7 +196,7 @@ def _report(
     closed_targets: Sequence[ClosedTarget],
     certificates: Mapping[str, CertificateInfo],
 ) -> RouteReport:
-    report = RouteReport(too_old=survey.too_old)
+    report = RouteReport()
     dead_ends = [target.route for target in closed_targets if target.is_everywhere]
     for index, route in enumerate(routes):
         if index in survey.unscheduled:

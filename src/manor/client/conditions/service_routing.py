@@ -53,7 +53,7 @@ def _is_starting(network: NetworkPart, service: str) -> bool:
 def _is_behind(node: NodeInfo, generation: int) -> bool:
     """Return whether a node has yet to apply this generation of the routes.
 
-    A node without a running lithos, or with an older one, reports no `network` and is not awaited.
+    A node without a running lithos reports no `network` and is not awaited.
     """
     if node.state != "alive" or node.mode.mode == "maintenance" or node.report is None:
         return False

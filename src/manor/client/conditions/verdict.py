@@ -21,14 +21,14 @@ from manor.model.views.releases import ReleaseInfo
 _FAILURES: Final = (Kind.CRASH_LOOP, Kind.REQUESTS_FAILING)
 
 
-def fetch_releases(agent: Client | ClusterSnapshot, role: str) -> list[ReleaseInfo] | None:
-    """Return a role's release history, or None if the role is unknown or the node is too old to keep one."""
+def fetch_releases(agent: Client | ClusterSnapshot, role: str) -> list[ReleaseInfo]:
+    """Return a role's release history, which is empty if the role is unknown."""
     try:
         return agent.get(f"/v1/releases/{role}/history", list[ReleaseInfo])
     except Refused as error:
         if error.status != 404:
             raise
-        return None
+        return []
 
 
 class NotWorse(msgspec.Struct, frozen=True):
@@ -94,7 +94,7 @@ class Judged(msgspec.Struct, frozen=True):
         if role.verdict is not None and role.verdict.version == self.version:
             return role.verdict
         history = fetch_releases(snapshot, self.project)
-        return next((release.verdict for release in history or () if release.version == self.version), None)
+        return next((release.verdict for release in history if release.version == self.version), None)
 
     def _observe_first(self, role: RoleInfo, problems: list[str], waited_s: float) -> Outcome[list[str]]:
         subject = f"{self.project}: {self.version}"

@@ -111,7 +111,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
 
 
 def backups_listed(taken: Mapping[str, int], snapshot: ClusterSnapshot) -> Outcome[None]:
-    """Give the nodes the time to report the backups of these times, by volume. An older node never does."""
+    """Give the nodes the time to report the backups of these times, by volume."""
     pins = snapshot.schedule.pins
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
     behind = [key for key, at in taken.items() if listed.get(key, 0) < at]

@@ -8,7 +8,6 @@ from manor.client.connection import Connection
 from manor.deployment.assemble.assets import check_assets
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.overlap_room import find_crowded_updates
-from manor.deployment.assemble.preflight import check_known_options
 from manor.deployment.assemble.route_check import check_release_routes
 from manor.deployment.assemble.sandbox_check import check_declarable, check_default_sandbox, is_declarable
 from manor.deployment.findings import Review
@@ -27,8 +26,7 @@ def _admit(connection: Connection, release: BuiltRelease, review: Review) -> Bui
     if release.compose is not None and release.node_build is None:
         review.report(check_executables(release.compose, release))
     if release.compose is not None:
-        review.report(check_assets(connection, release.compose, release))
-    review.report(check_known_options(connection, release.spec.role))
+        review.report(check_assets(release.compose, release))
 
     present = fetch_role(connection, release.name)
     review.report(check_declarable(connection, release, present))

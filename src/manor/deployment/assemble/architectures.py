@@ -31,7 +31,7 @@ class _Pin(NamedTuple):
 
 
 def node_architectures(nodes: Mapping[str, NodeInfo]) -> dict[str, str]:
-    """Map nodes to architectures. Older nodes report none, and are left out."""
+    """Map nodes to architectures. Those that have not reported one are left out."""
     return {name: node.report.architecture for name, node in nodes.items() if node.report and node.report.architecture}
 
 

@@ -11,15 +11,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from manor.client.connection import Connection
 from manor.compose.parser.model import Project
 from manor.config.errors import visible
 from manor.delivery.source import shared_layers
 from manor.deployment.assemble.image_files import files_below
-from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
-from manor.features import Feature
 from manor.findings import Finding, Severity
 from manor.model.ingress.assets import KEPT_DAYS, find_excess, is_asset, parse_assets
 from manor.model.release import ReleaseSpec, ServiceRecord
@@ -49,15 +46,14 @@ _LIBRARIES: Final = re.compile(r"/(node_modules|site-packages|dist-packages|vend
 _PLAIN_PATH: Final = re.compile(r"(/[\w.@+-]+)+", re.ASCII)
 
 
-def check_assets(connection: Connection, project: Project, release: BuiltRelease) -> Iterator[Finding]:
+def check_assets(project: Project, release: BuiltRelease) -> Iterator[Finding]:
     """Refuse a setting that would keep nothing, or too much."""
     daemons = {name: record for name, record in release.spec.daemons.items() if record.assets}
-    outdated = nodes_without(connection, Feature.ASSETS) if daemons else []
     for name, record, root, _ in release.built(daemons):
-        if outdated:
-            problem: str | None = describe_too_old(outdated, "for it")
-        elif name not in _served_daemons(release):
-            problem = "only a service with a domain, or with port 80, can have it; set it on the one that has"
+        if name not in _served_daemons(release):
+            problem: str | None = (
+                "only a service with a domain, or with port 80, can have it; set it on the one that has"
+            )
         else:
             problem = _find_problem(root, parse_assets(record.assets or "")[0])
         if problem is not None:

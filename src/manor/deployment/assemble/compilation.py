@@ -96,8 +96,6 @@ class Compilation(ComposeSource, frozen=True):
     facts: ClusterFacts
     native: CompiledProject
     pins: ImagePins | None = None
-    # The nodes that would let an orphan and its successor use a volume at the same time.
-    nodes_without_lock: Sequence[str] = ()
     # What was said about volumes before the build, and is not repeated after it.
     announced: Sequence[Finding] = ()
     # The revision of the files that the cluster keeps for the project, if it uses those.

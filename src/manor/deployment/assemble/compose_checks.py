@@ -33,7 +33,7 @@ from manor.model.release import ReleaseSpec
 
 
 def check_running_release(compiled: Compilation) -> Iterator[Finding]:
-    """Say what happens to a release of an older manor, and to the services that the file no longer has."""
+    """Say what happens to a release in the first container format, and to the services that the file no longer has."""
     if changes := describe_new_behavior(compiled.facts.running):
         yield Finding(Severity.NOTICE, changes, compiled.name)
     orphans = compiled.native.orphans
@@ -73,9 +73,6 @@ def check_shared_volumes(compiled: Compilation, release: ReleaseSpec) -> Iterato
     for conflict in volume_conflicts(release, facts.running, compiled.native.orphans, facts.stored.volumes or ()):
         if not compiled.options.remove_orphans:
             yield Finding(Severity.ERROR, f"{conflict}; deploy with --remove-orphans, which stops the old one first")
-        elif compiled.nodes_without_lock:
-            problem = f"manor on {', '.join(compiled.nodes_without_lock[:5])} is too old to prevent that"
-            yield Finding(Severity.ERROR, f"{conflict}, and {problem}; run `manor setup`")
 
 
 def check_cluster(connection: Connection, project: Project, native: CompiledProject) -> Iterator[Finding]:

@@ -41,7 +41,6 @@ from manor.deployment.assemble.compilation import (
 from manor.deployment.assemble.databases import check_dumps
 from manor.deployment.assemble.directory_lock import lock_generated_files, make_directories
 from manor.deployment.assemble.finish import finish_release
-from manor.deployment.assemble.formats import require_current_nodes
 from manor.deployment.assemble.from_images import attach_images
 from manor.deployment.assemble.image_files import read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
@@ -59,17 +58,15 @@ from manor.deployment.assemble.route_check import check_routes_of_orphans, route
 from manor.deployment.assemble.volume_notices import ExpectedVolumes
 from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
-from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import ENABLE, fetch_default_sandbox, fetch_role, fetch_roles
 from manor.deployment.read_ahead import read_projects_ahead
 from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.deployment.session import Session
-from manor.features import Feature
 from manor.findings import Finding, Severity
 from manor.kernel.files import write_whole
 from manor.kernel.threads import call_in_background
 from manor.model.release import ReleaseSpec
-from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.responses import RoleInfo
 from manor.vagga.builder_choice import BuilderKind
 from manor.vagga.image_store.location import create_compose_store
 
@@ -158,10 +155,7 @@ def prepare_build(
     tags = CurrentTags(source.root)
     check_routes = None if present.is_in_roles_file else partial(route_problems, connection, [source.name])
     compiled = compile_source(source, facts, review, tags, check_routes)
-    require_current_nodes(connection.get("/v1/nodes?brief=1", dict[str, NodeInfo]))
     review.report(compose_checks.check_running_release(compiled))
-    if compiled.native.orphans:
-        compiled = replace(compiled, nodes_without_lock=nodes_without(connection, Feature.ONE_WRITER))
 
     _write_records(compiled)
     compiled = replace(compiled, pins=_choose_pins(compiled, tags, review))

@@ -10,7 +10,7 @@ from manor.model.schedule_parts import RolePart
 def fetch_external_volumes(agent: Client, name: str, role: RolePart) -> list[str]:
     """Return the external volumes of the serving release, or of a removed project's newest.
 
-    Releases of older clients record none.
+    A release stored by 1.0.0 or earlier may record none.
     """
     version = role.version or next(iter(role.versions), None)
     return fetch_release(agent, name, version).external_volumes

@@ -2,7 +2,7 @@
 
 The compiler has written all that follows from the Compose file. The other modules of this package find the remaining
 facts, and this one puts them into the release. An unchanged project must give the release that runs already, so a field
-that an older manor did not write is added only to a release that is new anyway.
+that a stored release may lack is added only to a release that is new anyway.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ from manor.model.responses import NodeInfo
 
 
 class _ImageMeta(msgspec.Struct):
-    """The part of vagga's `ImageMeta` that matters here. An image from an older cache has none."""
+    """The part of vagga's `ImageMeta` that matters here. An image stored by 1.0.0 or earlier may have none."""
 
     source_digest: str = ""
 
@@ -59,7 +59,7 @@ def _digest_inputs(release: BuiltRelease, record: ServiceRecord) -> str:
         return ""
     try:
         sources = msgspec.json.decode((root.parent / "meta.json").read_bytes(), type=_ImageMeta).source_digest
-    except FileNotFoundError:  # an older node has built it
+    except FileNotFoundError:
         return ""
     return sources and hashlib.sha256(msgspec.json.encode([sources, record.image_digests])).hexdigest()[:32]
 

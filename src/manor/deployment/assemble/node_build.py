@@ -59,7 +59,8 @@ def choose_node(agent: Client, project: str, architecture: str) -> str:
     """
 
     def ask(node: str) -> protocol.BuildHost | None:
-        with contextlib.suppress(Refused):  # it is too old, or has just gone down
+        # The node may just have gone down.
+        with contextlib.suppress(Refused):
             host = agent.get(f"/v1/builds/{project}?node={quote(node)}", protocol.BuildHost)
             return host if host.enabled and ARCHITECTURES.get(host.machine, host.machine) == architecture else None
         return None
@@ -123,17 +124,11 @@ class NodeBuild:
         context = BuildContext(compose.root, compose.native.containers, private, self._architecture)
         with tempfile.TemporaryDirectory(dir=compose.vagga_file.parent) as copies:
             synced = self._upload(context, Path(copies))
-        if compose.pinned_names and not synced.takes_pins:
-            problem = f"manor on {self._node} is too old to keep the cluster's {compose.pinned_names[0]}"
-            raise DeployFailed(f"{problem}; run `manor setup`, or take the newest images with --pull")
-        if not synced.takes_whole_context and (special := [*context.private_files, *context.modes]):
-            problem = f"manor on {self._node} is too old to build with {special[0]} as this computer would"
-            raise DeployFailed(f"{problem}; run `manor setup`, or list it in .dockerignore")
         recipient = pyrage.x25519.Recipient.from_str(synced.public_key)
         logins = {registry: login for registry in context.registries if (login := find_login(registry))}
         credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""), context.private_files)
         containers = {
-            name: {**container, "setup": [self._step_for_node(step, synced) for step in container["setup"]]}
+            name: {**container, "setup": [self._step_for_node(step) for step in container["setup"]]}
             for name, container in compose.native.containers.items()
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])
@@ -145,7 +140,7 @@ class NodeBuild:
         return msgspec.structs.replace(role, image=paths[role.image], images=images)
 
     def read_files(self, root: Path, paths: Collection[str]) -> dict[str, bytes]:
-        """Do `read_image_files` on the node, for the image that is described at `root`. An older node finds none."""
+        """Do `read_image_files` on the node, for the image that is described at `root`."""
         files = self._ask(protocol.Describe(root.parent.name, sorted(paths))).files
         return {path: content for path, content in files.items() if path in paths}
 
@@ -167,17 +162,13 @@ class NodeBuild:
             if Spread(self._agent, display, image, others, self._node).run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
-    def _step_for_node(self, step: Tagged, synced: protocol.Reply) -> Tagged:
-        """Return a build step without the node's own `architecture`, and without an option that it does not know.
+    def _step_for_node(self, step: Tagged) -> Tagged:
+        """Return a build step without the node's own `architecture`.
 
         Only a client of another architecture names the node's. All clients must get the same cache keys.
         """
         if step.tag in ("Image", "Dockerfile") and step.value.get("architecture") == self._architecture:
-            return _without_option(step, "architecture")
-        if step.tag == "ImageConfig" and not synced.takes_optional_command:
-            return _without_option(step, "optional-command")
-        if step.tag == "Copy" and not synced.takes_shared_copies:
-            return _without_option(step, "shared")
+            return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
         return step
 
     def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:
@@ -247,10 +238,6 @@ class NodeBuild:
         response = self._agent.ask("POST", self._path + self._query, msgspec.msgpack.encode(message))
         self._agent.check("POST", self._path, response)
         return msgspec.msgpack.decode(response.body, type=protocol.Reply)
-
-
-def _without_option(step: Tagged, option: str) -> Tagged:
-    return Tagged(step.tag, {key: value for key, value in step.value.items() if key != option})
 
 
 def _accepts(node: NodeInfo, sandbox: str) -> bool:

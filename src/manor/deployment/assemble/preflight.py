@@ -12,11 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
-from manor.deployment.node_features import nodes_without
 from manor.deployment.options import ChangeOptions
 from manor.deployment.queries import fetch_base, fetch_role
 from manor.deployment.release import DeployFailed
-from manor.features import Feature
 from manor.findings import Finding, Severity
 from manor.http.client import Refused
 from manor.model.declaration import Daemon, Scaled
@@ -34,30 +32,13 @@ COMPOSE_KEYS: Final = {"placement": ("deploy", "placement"), "resources": ("depl
 def check_declaration(
     connection: Connection, role: str, release: ReleaseSpec, places: Mapping[str, object]
 ) -> Iterator[Finding]:
-    """Check a `role:` section against the nodes and their storage. `places` says where each volume is declared."""
-    yield from check_known_options(connection, release.role)
+    """Check a `role:` section against the nodes' storage. `places` says where each volume is declared."""
     if release.role and release.declared("volumes"):
         from manor.deployment.assemble.replication_check import find_storage_problem
 
         if problem := find_storage_problem(connection, role, release.role):
             volume, text = problem
             yield Finding(Severity.ERROR, text, places[volume])
-
-
-def check_known_options(connection: Connection, declared: object) -> Iterator[Finding]:
-    """Yield an error if a live node is too old for an option of this `role:` section."""
-    if not isinstance(declared, dict):
-        return
-    backups = declared.get("backups")
-    options = [backup for backup in backups.values() if isinstance(backup, dict)] if isinstance(backups, dict) else []
-    needs = {
-        "to leave volumes out of backups": "no-backup" in declared,
-        "for a backup's `restore`": any("restore" in backup for backup in options),
-        "for a backup without a `schedule`": any("schedule" not in backup for backup in options),
-    }
-    for purpose in (purpose for purpose, is_needed in needs.items() if is_needed):
-        if old := nodes_without(connection, Feature.BACKUPS):
-            yield Finding(Severity.ERROR, f"manor on {', '.join(old[:5])} is too old {purpose}; run `manor setup`")
 
 
 def judge_unplaceable(lines: Sequence[str], options: ChangeOptions) -> list[Finding]:
@@ -84,7 +65,8 @@ def _refusal(cause: str) -> DeployFailed:
 
 def require_right_to_deploy(connection: Connection, role: str) -> None:
     """Raise NotAuthorised unless the token may deploy the role. It requests a route that only deployers may read."""
-    with contextlib.suppress(Refused):  # an older node lacks the route
+    # Any other refusal says nothing about the token.
+    with contextlib.suppress(Refused):
         fetch_base(connection, role)
 
 
@@ -103,7 +85,8 @@ def find_obstacles(
         nodes = connection.get("/v1/placement", dict[str, NodeOffer])
         overrides = manual_counts(fetch_schedule(connection), role)
     except Refused as error:
-        if error.status not in (404, 503):  # an older leader, a custom scheduler, or an election
+        # A custom scheduler has no such route, and during an election nobody responds.
+        if error.status not in (404, 503):
             raise
         return
     unplaced = fetch_role(connection, role).unplaced

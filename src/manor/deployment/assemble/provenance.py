@@ -28,8 +28,8 @@ class Provenance(Struct, frozen=True, kw_only=True):
 
     directory: Path
     origin: Origin
-    # The origins by role and version. A role has None if the node is too old to record them.
-    deployed: Mapping[str, Mapping[str, Origin | None] | None]
+    # The origins by role and version.
+    deployed: Mapping[str, Mapping[str, Origin | None]]
     # The named volumes of a Compose project. Those of a native role are known only after the build.
     volumes: Collection[str] = ()
     # Whether the command line names the project, as for a second environment.
@@ -59,8 +59,8 @@ def fetch_provenance(
 
 
 def record_origin(release: BuiltRelease, provenance: Provenance) -> BuiltRelease:
-    """Return the release with its origin, unless an older node would count that as a change, or the key is taken."""
-    if provenance.deployed.get(release.name) is None or ORIGIN in release.spec.decoded_from:
+    """Return the release with its origin, unless the key is taken."""
+    if ORIGIN in release.spec.decoded_from:
         return release
     return release.with_spec(replace(release.spec, origin=provenance.origin))
 
@@ -84,7 +84,7 @@ def check_uncommitted(provenance: Provenance) -> Iterator[Finding]:
 def describe_unchanged(provenance: Provenance, name: str, role: RoleInfo) -> UnchangedDeployment | None:
     """Return what the leader should keep if this deployment changes nothing. None if it has that, or keeps none."""
     ours = provenance.origin
-    theirs = (provenance.deployed.get(name) or {}).get(role.destination or "")
+    theirs = provenance.deployed.get(name, {}).get(role.destination or "")
     if theirs is None or role.destination is None or role.unchanged_deployment is UNSET:
         return None
     earlier = _unchanged_since_release(role)
@@ -109,7 +109,7 @@ def _check_checkout(connection: Connection, provenance: Provenance, name: str) -
     running = role.destination
     # A removed project still counts if it has volumes, because they outlive it.
     removed = role.newest_version if provenance.volumes else None
-    theirs = (provenance.deployed[name] or {}).get(running or removed or "")
+    theirs = provenance.deployed[name].get(running or removed or "")
     if theirs is None:
         return
     ours = provenance.origin
@@ -157,7 +157,7 @@ def _last_origin(connection: Connection, name: str) -> Origin | None:
     """Return the origin of a project's running release, or of its newest one if it is removed."""
     role = fetch_role(connection, name)
     version = role.destination or role.newest_version or ""
-    return (fetch_origins(connection, name) or {}).get(version)
+    return fetch_origins(connection, name).get(version)
 
 
 def _has_same_source(provenance: Provenance, other: str, theirs: Origin) -> bool:

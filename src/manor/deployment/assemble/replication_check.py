@@ -8,8 +8,6 @@ from typing import Any
 from manor.client.conditions.storage import storage_of
 from manor.client.connection import Connection
 from manor.client.wait import Done
-from manor.deployment.node_features import nodes_without
-from manor.features import Feature
 from manor.model.rules.releases import declared_role
 from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
 
@@ -17,9 +15,6 @@ from manor.volumes.replication import SIZE_DEFAULT, describe_earlier_image, form
 def find_storage_problem(connection: Connection, role: str, declaration: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the first of a role's declared volumes that the cluster cannot provide, and the reason."""
     declared = declared_role(declaration, (), ()).volumes
-    if outdated := nodes_without(connection, Feature.STORAGE):
-        problem = f"manor on {', '.join(outdated[:5])} is too old for `replicated`"
-        return min(declared), f"{problem}; run `manor setup`"
     storage, schedule = connection.wait(  # a node has no schedule for a moment after its setup
         lambda snapshot: Done((storage_of(snapshot), snapshot.schedule)), within_s=0, needs_leader=False
     )

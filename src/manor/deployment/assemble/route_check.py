@@ -7,11 +7,9 @@ from typing import Any, Final
 
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
-from manor.deployment.node_features import describe_too_old, nodes_without
 from manor.deployment.queries import fetch_default_sandbox
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import role_routes, routes_of
-from manor.features import Feature
 from manor.findings import Finding, Severity
 from manor.http.client import Client, Refused
 from manor.model.allowances import Allowances
@@ -19,10 +17,8 @@ from manor.model.ingress.routes import Route, grant, sandbox_problem
 from manor.model.network.allocation import PORTS_PER_ROLE_MAX
 from manor.model.network.service_map import NODE_PORTS
 from manor.model.release import ServiceRecord
-from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.responses import RoleInfo
 
-LONG_ROUTES_FORMAT: Final = 2
-COMPRESS_FORMAT: Final = 3
 PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
 
 
@@ -89,28 +85,7 @@ def route_problems(agent: Client | Connection, names: Collection[str], wanted: S
             problems[route] = (
                 f"the sandbox does not allow `mode: host`; remove it, or have an administrator run `{command}`"
             )
-    sticky = [route for route in wanted if route.sticky]
-    in_host_mode = [route for route in wanted if route.host_mode]
-    for routes, key, feature in (
-        (sticky, "sticky", Feature.STICKY_SESSIONS),
-        (in_host_mode, "mode: host", Feature.HOST_MODE),
-        ([route for route in wanted if route.scheme], "scheme", Feature.ROUTE_SCHEME),
-    ):
-        if routes and (outdated := nodes_without(agent, feature)):
-            problems[routes[0]] = describe_too_old(outdated, f"for `{key}`")
-    extended = [route for route in wanted if route.options]
-    compressed = [route for route in wanted if route.options and route.options.compress]
-    for routes, key, needed in ((compressed, "compress", COMPRESS_FORMAT), (extended, "routes", LONG_ROUTES_FORMAT)):
-        if routes and (outdated := old_ingress_nodes(agent, needed)):
-            problems[routes[0]] = describe_too_old(outdated, f"for `{key}`")
     return problems
-
-
-def old_ingress_nodes(agent: Client | Connection, needed: int = LONG_ROUTES_FORMAT) -> list[str]:
-    """Return the live nodes below an ingress format: by default, that of long routes and maintenance pages."""
-    nodes = agent.get("/v1/nodes?brief=1", dict[str, NodeInfo])
-    reports = {name: node.report for name, node in nodes.items() if node.state != "dead" and node.report}
-    return sorted(name for name, report in reports.items() if report.ingress_format < needed)
 
 
 def check_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> Iterator[Finding]:

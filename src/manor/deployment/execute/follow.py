@@ -19,8 +19,7 @@ from manor.deployment.execute.last_lines import process_log_lines
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
 from manor.http.agent_clock import cluster_time
-from manor.http.client import Refused
-from manor.model.responses import InstanceInfo, Kind, RoleInfo
+from manor.model.responses import Kind, RoleInfo
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes
 INSTANCES_EVERY_S: Final = 2.0  # the list covers the whole cluster, so it is fetched sooner only after a change
@@ -79,7 +78,7 @@ class _Follower:
         unmanaged = unmanaged_nodes(snapshot.brief_nodes) if has_unmanaged else set()
         if self._is_json or (roles == self._listed.roles and snapshot.now - self._listed.now <= INSTANCES_EVERY_S):
             return Observation(snapshot.now, roles, problems, None, unmanaged)
-        self._listed = Observation(snapshot.now, roles, problems, _list_instances(snapshot), unmanaged)
+        self._listed = Observation(snapshot.now, roles, problems, snapshot.instances, unmanaged)
         return self._listed
 
     def _show(self, row: Row) -> None:
@@ -109,12 +108,3 @@ class _Follower:
             return None
         warning = describe_leftover_migration(self._session.connection.agent, project, role.destination)
         return warning and visible(warning)
-
-
-def _list_instances(snapshot: ClusterSnapshot) -> list[InstanceInfo]:
-    try:
-        return snapshot.instances
-    except Refused as error:
-        if error.status != 404:
-            raise
-        return []  # an older node; the rollout is followed without rows for its services

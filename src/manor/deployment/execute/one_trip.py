@@ -28,7 +28,6 @@ from manor.deployment.missing_images import undelivered_images
 from manor.deployment.release import BuiltRelease
 from manor.deployment.session import Session
 from manor.deployment.upload_progress import upload_display
-from manor.features import Feature, has_feature
 from manor.http.client import ACTION_WITHIN_S, Call, Client, ClientError, NoConnection
 from manor.http.pipelining import STOP_ON_FAILURE
 from manor.model.actions import read_result
@@ -69,12 +68,11 @@ def start_in_one_trip(session: Session, release: BuiltRelease, allow_empty: Sequ
 
 
 def _find_targets(connection: Connection, sandbox: str) -> list[str]:
-    """Return the nodes that get the images, first the one that responds. Empty if one is too old, or in doubt."""
+    """Return the nodes that get the images, first the one that responds. Empty if a node is in doubt."""
     nodes = connection.get("/v1/nodes", dict[str, NodeInfo])
     living = {name: node for name, node in nodes.items() if node.state != "dead"}
-    for node in living.values():
-        if node.state != "alive" or node.report is None or not has_feature(node.report, Feature.ONE_TRIP):
-            return []
+    if any(node.state != "alive" or node.report is None for node in living.values()):
+        return []
     own = connection.get("/v1/status", Status).hostname
     targets = [name for name, node in living.items() if node.report and node.report.accepts_images(sandbox)]
     return sorted(targets, key=lambda name: name != own) if own in targets else []

@@ -85,6 +85,7 @@ def dismiss_rollback(connection: Connection, name: str, role: RoleInfo, display:
 
     for problem in fetch_problems(connection.agent).problems:
         if (problem.kind, problem.role) == (Kind.UPDATE_ROLLED_BACK, name) and problem.subject:
-            with contextlib.suppress(DeployFailed):  # an older or custom scheduler
+            # A custom scheduler may lack the action.
+            with contextlib.suppress(DeployFailed):
                 apply_action(connection, Dismiss(role=name))
                 display.say(f"{name}: the rollback of {problem.subject} is no longer listed as a problem")

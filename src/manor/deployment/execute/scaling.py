@@ -11,8 +11,6 @@ from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, ClusterView, fetch_schedule
 from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting, to_stderr
 from manor.deployment.execute.updates import apply_action
-from manor.deployment.node_features import nodes_without
-from manor.features import Feature
 from manor.findings import warn
 from manor.model.actions import Scale
 from manor.model.reports import NodeReport
@@ -81,9 +79,8 @@ def send_counts(connection: Connection, project: str, counts: Mapping[str, int |
 
 
 def _scales_atomically(connection: Connection, project: str) -> bool:
-    connection = connection.reporting_to(to_stderr)
-    is_built_in = fetch_schedule(connection).state_of(project) is not None
-    return is_built_in and not nodes_without(connection, Feature.ATOMIC_SCALE)
+    """Return whether the project has the built-in scheduler."""
+    return fetch_schedule(connection.reporting_to(to_stderr)).state_of(project) is not None
 
 
 @contextlib.contextmanager

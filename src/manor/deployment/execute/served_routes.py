@@ -16,7 +16,6 @@ from manor.deployment.routes import describe_routes
 from manor.findings import warning_line
 from manor.model.ingress.assets import UnservedAsset
 from manor.model.ingress.routes import Route
-from manor.model.names import name_nodes
 
 
 def describe_served(
@@ -25,8 +24,6 @@ def describe_served(
     """Yield the ports and URLs that the nodes serve, and warnings. Ends with DeployFailed if a route is not served."""
     report = _observe(connection.reporting_to(say), routes)
     yield from map(warning_line, report.warnings)
-    if report.too_old:
-        yield f"note: {name_nodes(report.too_old)} cannot confirm ports and domains; upgrade with `manor setup`"
     yield from describe_routes(report.served)
     yield from dict.fromkeys(report.urls)
     _require_served(report)

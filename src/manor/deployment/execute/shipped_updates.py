@@ -9,11 +9,9 @@ from typing import Final
 from urllib.parse import urlencode
 
 from manor.config.errors import visible
-from manor.deployment.node_features import nodes_without
 from manor.deployment.queries import fetch_role
-from manor.features import Feature
 from manor.findings import warning_line
-from manor.http.client import Client, ClientError, Refused
+from manor.http.client import Client, ClientError
 from manor.kernel.threads import preload_msgspec_types
 from manor.lithos.formats.shipped_updates import ShippedUpdate
 
@@ -28,10 +26,6 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
         try:
             updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
         except ClientError as error:
-            if isinstance(error, Refused) and error.status == 404 and _is_too_old(agent, node):
-                return [
-                    warning_line(f"manor on {node} may replace a database in a shipped directory", "run `manor setup`")
-                ]
             return [warning_line(f"cannot tell whether {node} has skipped shipped files ({error})", "see `manor logs`")]
         return [line for update in updates for line in _describe(update, node)]
 
@@ -45,13 +39,6 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
     with ThreadPoolExecutor(_NODES_AT_ONCE) as pool:
         notices = [f"{name}: {visible(line)}" for lines in pool.map(fetch, nodes) for line in lines]
     return list(dict.fromkeys(notices))
-
-
-def _is_too_old(agent: Client, node: str) -> bool:
-    try:
-        return node in nodes_without(agent, Feature.SHIPPED_LOG)
-    except ClientError:
-        return False
 
 
 def _describe(update: ShippedUpdate, node: str) -> Iterator[str]:

@@ -121,7 +121,7 @@ def permit_empty(connection: Connection, role: str, version: str, services: Sequ
 
 
 def roll_back(connection: Connection, role: str, version: str, update: Update | None, display: Display) -> None:
-    """Roll back with an older or custom scheduler, which has no `rollback` action."""
+    """Roll back with a custom scheduler, which has no `rollback` action."""
     if update is None:
         start_update(connection, role, version, display)
     elif update.phase is not Phase.REVERTING:

@@ -73,7 +73,7 @@ def pauses(view: ClusterView, names: Sequence[str]) -> dict[str, list[Resident]]
 
 
 def awaited_routes(view: ClusterView) -> str | None:
-    """Name the nodes that have yet to apply the routes, or return None. An older node reports no generation."""
+    """Name the nodes that have yet to apply the routes, or return None. One without lithos reports no generation."""
     generation = view.schedule.network.generation or 0
     behind = [
         name
@@ -86,19 +86,16 @@ def awaited_routes(view: ClusterView) -> str | None:
 def awaited_return(view: ClusterView, node: str, boot_id: str) -> str | None:
     """Name the node until it has rejoined with `boot_id`, then return None.
 
-    The leader may still have a report from before the reboot. An older node or leader passes no boot id on.
+    The leader may still have a report from before the reboot.
     """
     info = view.nodes.get(node)
-    if info is None or info.state != "alive" or info.report is None or info.report.boot_id not in ("", boot_id):
+    if info is None or info.state != "alive" or info.report is None or info.report.boot_id != boot_id:
         return f"{node} to rejoin the cluster"
     return None
 
 
 def awaited_ingress(view: ClusterView, node: str, before: ClusterView) -> str | None:
-    """Name what the node's ingress lacks, or return None once it serves all that it served before.
-
-    An older one cannot tell.
-    """
+    """Name what the node's ingress lacks, or return None once it serves all that it served before."""
     report = view.nodes[node].report
     if report is None:
         return f"a response from {node}"

@@ -31,7 +31,7 @@ def _has_other_logins(old: ServiceMounts, new: ServiceMounts, old_secrets: Mappi
         return False
     if old.logins:
         return old.logins != new.logins
-    # An older manor has recorded no logins, but the fingerprints of all values.
+    # A release stored by 1.0.0 or earlier may have no logins, but the fingerprints of all values.
     return not old_secrets.keys() >= set(new.logins.values())
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView, fetch_schedule
@@ -62,7 +62,7 @@ def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) 
 
 def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
-    from manor.deployment.plan.rollback_target import is_current, leader_checks_volumes, rollback_target
+    from manor.deployment.plan.rollback_target import is_current, rollback_target
 
     role = fetch_role(reads, project)
     if version is None and role.rollback_to is None:
@@ -73,7 +73,8 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
     spec = fetch_visible_release(reads, project, target)
     state = fetch_state(reads, project, role, spec)
     is_unchecked = bool(state.volumes) and not (spec and state.release)
-    leader_checks = is_unchecked and not dry_run and leader_checks_volumes(reads, role)
+    # Only the built-in scheduler names a rollback's target, and its hazards.
+    leader_checks = is_unchecked and not dry_run and role.rollback_to is not UNSET
     return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
 
 

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
-
 from manor.client.connection import Connection
 from manor.client.snapshot import fetch_schedule
-from manor.deployment.node_features import nodes_without
 from manor.deployment.release import DeployFailed
-from manor.features import Feature
 from manor.model.responses import RoleInfo
 
 
@@ -48,11 +44,6 @@ def _no_target(name: str, role: RoleInfo) -> DeployFailed:
 def is_current(role: RoleInfo, version: str) -> bool:
     """Return whether a role runs a version, with no update under way."""
     return version == role.version and role.update is None
-
-
-def leader_checks_volumes(reads: Connection, role: RoleInfo) -> bool:
-    """Return whether the leader will name the hazards of a rollback. That came with ONE_WRITER."""
-    return role.rollback_to is not UNSET and not nodes_without(reads, Feature.ONE_WRITER)
 
 
 def failed_rollback_target(reads: Connection, name: str, role: RoleInfo) -> str | None:

@@ -49,7 +49,7 @@ def _instance_exit(instance: InstanceInfo, nodes: Mapping[str, NodeInfo]) -> Exi
         return Exit(reported.exit_status, f"exited with status {reported.exit_status}")
     if instance.exited and instance.state == "ready":
         return Exit(0, "exited with status 0")
-    return Exit(1, instance.error or "exited")  # an older node does not report the status
+    return Exit(1, instance.error or "exited")
 
 
 def _job_exit(job: JobInfo) -> Exit | None:

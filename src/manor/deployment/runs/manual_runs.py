@@ -9,7 +9,6 @@ from manor.client.conditions.runs import run_ended
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.features import Feature, has_feature
 from manor.http.client import Client
 from manor.model.actions import ActionResult, ClaimRun
 
@@ -28,12 +27,9 @@ class JobBusy(ManorError):
 def claim_run(agent: Client, view: ClusterView, project: str, service: str, node: str) -> list[str]:
     """Reserve a scheduled job, and return the options for `lithos_cmd`. Raises JobBusy, ManorError.
 
-    There are none for any other service, or while a node is too old.
+    There are none for any other service.
     """
     if project not in view.projects or service not in view.scheduled_jobs(project):
-        return []
-    reports = [member.report for member in view.nodes.values() if member.report is not None]
-    if not all(has_feature(report, Feature.MANUAL_RUNS) for report in reports):
         return []
     result = Connection(agent).submit(ClaimRun(role=project, command=service, node=node))
     result = result or ActionResult(ok=False, error="the scheduler gave no result")
