@@ -74,8 +74,10 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     spec, changed = build(b"new", 2000)
     (notice,) = map(str, check_built_volumes(spec, changed, first.spec, [assets, kept]))
     assert "warning: the volume `assets` hides files in /static" in notice
+    sources = Compiled(project.root, COMPOSE).native.sources
+    assert not any(check_shipped_files(changed, sources, ReleaseSpec(), web["shipped_volumes"]))  # no database is sent
     was_shipped = ReleaseSpec.read({"daemons": {"web": {"shipped_volumes": [assets]}}})
-    frozen, journal = map(str, check_shipped_files(changed, was_shipped, [assets]))
+    frozen, journal = map(str, check_shipped_files(changed, sources, was_shipped, [assets]))
     assert "`assets` keeps its files and gets no updates" in frozen
     assert "pages/open.db is shipped without the changes in its -wal file" in journal
 
@@ -90,7 +92,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
 
 @pytest.mark.system
 @pytest.mark.parametrize(("keeps", "paths"), [("true", ["/of-image", "/own"]), ("false", [])])
-def test_a_scheduled_job_is_warned_of_its_anonymous_volumes(project, monkeypatch, keeps, paths):  # noqa: F811
+def test_a_scheduled_job_is_refused_for_its_anonymous_volumes(project, monkeypatch, keeps, paths):  # noqa: F811
     monkeypatch.chdir(project.root)
     (project.root / "vagga.yaml").unlink(missing_ok=True)
     write_layout(project.root / "image", [layer("app")], Cmd=["/app"], Volumes={"/of-image": {}})
@@ -309,7 +311,7 @@ def test_only_a_read_only_tree_leaves_the_services_own_layer(project, monkeypatc
     assert os.listdir(root / ".manor/mounts") == ["0"]
     times = {path: time for name in release.layers() for path, time in release.times_of(name).items()}
     assert times[b".manor/mounts/1/open.db"] == 1000
-    (journal,) = check_shipped_files(release, ReleaseSpec(), ())
+    (journal,) = check_shipped_files(release, Compiled(project.root, COMPOSE).native.sources, ReleaseSpec(), ())
     assert "conf/open.db is shipped without the changes" in str(journal)
 
     base, layers = base_digest(root), release.layers()

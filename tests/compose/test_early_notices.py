@@ -59,7 +59,9 @@ def prepare(cluster, running, **changes):
     base = {"release": running, "fingerprint_key": "00", "machine": "x86_64"}
     cluster.responses["/v1/delivery/base/shop/v1"], cluster.said = base, []
     source = load_compose(DeployOptions(project_name="shop", **changes))
-    prepare_build(cluster, source, fetch_role(cluster, "shop"), "v1", Review(cluster.say))
+    review = Review(cluster.say)
+    prepare_build(cluster, source, fetch_role(cluster, "shop"), "v1", review)
+    review.show_hazards()
     return "\n".join(cluster.said)
 
 
@@ -67,7 +69,7 @@ def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
     text = prepare(cluster, {})
     assert f"pulled: /data is kept in the volume `{image_volume_name('pulled', '/data')}`" in text
     for path in ("/data", "/home/app/files", "/two words", "/cache"):
-        assert f"built: volume `{path}` is anonymous" in text
+        assert f"hazard: compose.yaml:6:3: built: volume `{path}` is anonymous" in text
     assert len(cluster.said) == 5
 
 

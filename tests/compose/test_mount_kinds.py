@@ -68,12 +68,12 @@ def test_of_two_old_volumes_the_mounted_one_stays(project):
 )
 def test_the_setting_overrides_the_guess_and_the_record_but_keeps_the_volume(project, checkout, kind, files):
     guessed = project(APP, CHECKOUTS[checkout])
-    assert f"`x-manor: {{ {kind}: [./data] }}`" in guessed.warnings + "".join(guesses(guessed))
+    assert f"`x-manor: {{ {kind}: [./data] }}`" in guessed.hazards + "".join(guesses(guessed))
     for cluster in ({}, after(guessed)):
         declared = project(APP, extension=f"{{ {kind}: [./data] }}", **cluster)
         assert (kinds(declared), shipped(declared, "app")) == ({"data": kind}, files)
         assert volume(declared).name == volume(guessed).name
-    assert (declared.warnings, guesses(declared)) == ("", [])
+    assert (declared.warnings, declared.hazards, guesses(declared)) == ("", "", [])
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """What a project's paths and volumes become on a cluster."""
 
+import re
 import subprocess
 from types import SimpleNamespace
 
@@ -86,8 +87,8 @@ def test_a_local_database_is_never_shipped(project, file):
 def test_a_file_added_to_a_directory_that_became_an_empty_volume_is_reported(project, file, is_reported):
     services = {"app": ["./plugins:/plugins"]}
     volumes = project(services).config("app").named_volumes
-    warnings = project(services, [f"plugins/{file}"], volumes=volumes).warnings
-    assert f"plugins/{file} are not shipped" in warnings if is_reported else warnings == ""
+    hazards = project(services, [f"plugins/{file}"], volumes=volumes).hazards
+    assert f"plugins/{file} are not shipped" in hazards if is_reported else hazards == ""
 
 
 @pytest.mark.parametrize(
@@ -248,7 +249,7 @@ def test_a_read_only_directory_beside_the_projects_data_is_data_too(project, hom
     later = project({"a": [f"{home}/transcripts:/transcripts"]}).config("a").volumes["/transcripts"]
     volume = compiled.config("a").volumes["/transcripts"]
     assert (volume.name, volume.read_only) == (later.name, True)
-    assert "transcripts is treated as data" in compiled.warnings
+    assert re.search(r"--read-path \S+/transcripts`", compiled.hazards)
 
 
 @pytest.mark.parametrize(
@@ -274,17 +275,17 @@ def test_a_host_path_that_is_allowed_later_names_both_ways_out_of_its_volume(pro
     services = {"a": ["/srv/shop/disk:/a"]}
     deployed = after(project(services))
     (name,) = deployed["volumes"]
-    assert project(services, **deployed).warnings == ""
+    assert project(services, **deployed).hazards == ""
     deployed |= {"own_sandbox": True, "allowances": Allowances(writable_paths=(allowed,))}
     later = project(services, **deployed)
     assert later.config("a").volumes["/a"].name == name
-    assert f"stays on the volume `{name}`" in later.warnings and f"`manor volumes remove shop/{name}`" in later.warnings
-    assert "`manor down -p shop`" in later.warnings, "a bare `down` may stop another environment"
+    assert f"stays on the volume `{name}`" in later.hazards and f"`manor volumes remove shop/{name}`" in later.hazards
+    assert "`manor down -p shop`" in later.hazards, "a bare `down` may stop another environment"
 
-    kept = project(services, extension=later.warnings.partition("`x-manor: ")[2].rstrip("`"), **deployed)
-    assert (kept.config("a").volumes["/a"].name, kept.warnings) == (name, "")
+    kept = project(services, extension=later.hazards.partition("`x-manor: ")[2].rstrip("`"), **deployed)
+    assert (kept.config("a").volumes["/a"].name, kept.hazards) == (name, "")
     removed = project(services, **deployed | {"volumes": [], "mounted_volumes": []})
-    assert (removed.config("a").volumes["/a"].path, removed.warnings) == ("/srv/shop/disk", "")
+    assert (removed.config("a").volumes["/a"].path, removed.hazards) == ("/srv/shop/disk", "")
 
 
 @pytest.mark.parametrize(
@@ -304,16 +305,21 @@ def test_the_build_context_is_left_out_only_if_the_image_has_it(tmp_path, docker
     (tmp_path / "Dockerfile").write_text(dockerfile)
     compiled = Compiled(tmp_path, "services: {a: {build: ., volumes: ['.:/www', /www/node_modules, /www/uploads]}}")
     volumes = compiled.config("a").volumes
-    assert ("/www" not in volumes) == is_dropped == ("the image has the source" in compiled.warnings)
+    assert ("/www" not in volumes) == is_dropped == ("the image has the source" in compiled.hazards)
     assert isinstance(volumes["/www/node_modules"], RootDir)
     assert compiled.containers["shop-a"].setup[-2].volumes == ("/www/uploads",)
 
 
 @pytest.mark.parametrize(
     ("more", "prefix", "temporary"),
-    [("", "a", False), ("scale: 2", None, False), ("x-manor: {keep-image-volumes: false}", None, True)],
+    [
+        ("", "a", False),
+        ("deploy: {mode: global}", "a", False),
+        ("scale: 2", None, False),
+        ("x-manor: {keep-image-volumes: false}", None, True),
+    ],
 )
-def test_the_volumes_of_an_image_get_names_for_one_instance(tmp_path, more, prefix, temporary):
+def test_the_volumes_of_an_image_get_names_for_one_instance_on_a_node(tmp_path, more, prefix, temporary):
     step = Compiled(tmp_path, f"services: {{a: {{image: x, {more}}}}}").containers["shop-a"].setup[-2]
     assert (step.volume_prefix, step.temporary_volumes) == (prefix, temporary)
 

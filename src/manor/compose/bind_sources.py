@@ -27,7 +27,7 @@ from manor.compose.mount_options import declared_kinds
 from manor.compose.parser.model import Diagnostics, Project
 from manor.compose.service import Target
 from manor.compose.source_trees import image_has_files
-from manor.compose.spec import Mount
+from manor.compose.spec import Mount, ServiceSpec
 from manor.delivery.project_section import DATA, FILES, MountRecord
 from manor.model.allowances import Allowances
 from manor.volumes.path_volumes import volume_for, volume_names
@@ -143,11 +143,15 @@ class BindSources:
             (service, mount)
             for service in project.spec.services.values()
             for mount in service.volumes
-            if mount.type == "bind" and not image_has_files(service.build, mount)
+            if mount.type == "bind" and not self.is_left_out(service, mount)
         ]
 
     def __getitem__(self, path: Path) -> Source:
         return self._sources[path]
+
+    def is_left_out(self, service: ServiceSpec, mount: Mount) -> bool:
+        """Return whether the image's own copy of the build context stands in for a mount."""
+        return Path(mount.source) not in self._declared and image_has_files(service.build, mount)
 
     def owner(self, source: Source) -> Source:
         """Return the source that holds this one's files: itself, or the volume of which it is a part."""
@@ -185,6 +189,11 @@ class BindSources:
             records.append(record)
         return records
 
+    def shipped_volumes(self) -> dict[Path, str]:
+        """Return the volumes that get the project's files, by real path."""
+        owners = map(self.owner, self._sources.values())
+        return {source.path.resolve(): source.volume for source in owners if source.kind is Kind.SHIPPED}
+
     def undeclared_directories(self) -> dict[Path, str]:
         """Return the volumes of the writable directories that are files without `x-manor` saying so, by real path."""
         return {
@@ -195,6 +204,10 @@ class BindSources:
 
     def is_declared(self, source: Source) -> bool:
         return source.path in self._declared
+
+    def is_written(self, source: Source) -> bool:
+        """Return whether any service mounts this very path writable."""
+        return any(Path(mount.source) == source.path and not mount.read_only for _, mount in self.mounts)
 
     def is_empty(self, source: Source) -> bool:
         """Return whether a directory has nothing to load. One outside the project may have data on a node."""

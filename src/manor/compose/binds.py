@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 import posixpath
@@ -13,13 +14,13 @@ from typing import Final
 from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source
 from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
-from manor.compose.mount_notices import setting_for
+from manor.compose.mount_notices import setting_for, setting_for_path
 from manor.compose.parser.model import Data
 from manor.compose.parser.resolve import shown_path
 from manor.compose.private_modes import find_private
 from manor.compose.secret_files import secret_files
 from manor.compose.service import KeyPath, Service
-from manor.compose.source_trees import image_has_files, is_source_tree
+from manor.compose.source_trees import is_source_tree
 from manor.compose.spec import Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.delivery.names import escape_path
@@ -36,6 +37,7 @@ TIME_ZONE_FILES: Final = ("/etc/localtime", "/etc/timezone")
 _NO_SQLITE_JOURNALS: Final = tuple(
     f"!*.{name}-{suffix}" for name in ("db", "sqlite", "sqlite3") for suffix in ("wal", "shm", "journal")
 )
+_JOURNALED_SUFFIXES: Final = (".db", ".db3", ".sqlite", ".sqlite3", ".duckdb")
 _NO_DESKTOP_FILES: Final = tuple(f"!/**/{pattern}" for pattern in DESKTOP_FILES)
 _LIKELY_FILE: Final = re.compile(r".*\.(?!d$)\w+|.*(file|passwd)")
 _EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
@@ -48,6 +50,22 @@ _INSTEAD_OF_DOCKER: Final = {
 }
 
 EncryptFile = Callable[[KeyPath, str, Path], Tagged | None]  # the key, a name for the secret, and the file
+
+
+def _allowance(path: Path, *, read_only: bool) -> Allowances:
+    return Allowances(readonly_paths=(str(path),)) if read_only else Allowances(writable_paths=(str(path),))
+
+
+def _has_journal(file: Path) -> bool:
+    """Return whether a file is a database of SQLite or DuckDB. Of an empty or missing one, only the name tells."""
+    from manor.databases.sqlite import SQLITE_HEADER  # few projects mount a writable file
+
+    header = b""
+    with contextlib.suppress(OSError), open(file, "rb") as opened:
+        header = opened.read(len(SQLITE_HEADER))
+    if not header:
+        return file.suffix in _JOURNALED_SUFFIXES
+    return header == SQLITE_HEADER or header[8:12] == b"DUCK"
 
 
 class Binds:
@@ -71,11 +89,12 @@ class Binds:
         if path.name in ("docker.sock", "podman.sock"):
             remedy = next(text for name, text in _INSTEAD_OF_DOCKER.items() if re.search(name, service.spec.image))
             service.error(key, f"nodes have no Docker socket; {remedy}")
-        elif image_has_files(service.spec.build, mount):
-            service.warn(key, "this mount is left out, because the image has the source; `manor up` applies it")
+        elif self._sources.is_left_out(service.spec, mount):
+            self._explain_left_out(key, mount)
         elif mount.source in TIME_ZONE_FILES:
-            if "TZ" not in service.spec.environment:
-                service.warn(key, "this mount is left out, so the image's time zone applies; set `TZ` in `environment`")
+            if not service.spec.variables.get("TZ"):
+                cause = "a service does not get its node's time zone, so that of the image would apply"
+                service.hazard(key, cause, "set `TZ` in `environment`, or remove this mount")
         elif self._is_missing_directory(mount):
             service.warn(
                 key, f"{shown_path(path)} does not exist, so {mount.target} is empty; create it, or fix the path"
@@ -85,8 +104,8 @@ class Binds:
             yield mount.target, Tagged("ImagePath", EMPTY_DIRECTORY)
         else:
             if mount.bind and mount.bind.propagation.endswith(("shared", "slave")):
-                problem = f"`{mount.bind.propagation}` is ignored"
-                service.warn(key, f"{problem}; mount file systems on the node, and then restart the service")
+                cause = f"`{mount.bind.propagation}` is not supported, so the service would miss later mounts below it"
+                service.hazard(key, cause, "remove it, and restart the service after such a mount")
             source = self._sources[path]
             owner = self._sources.owner(source)
             self._explain(key, mount, source, owner)
@@ -114,38 +133,86 @@ class Binds:
         is_content = self._sources.owner(source).kind is Kind.CONTENT and not any(self._sources.volumes_inside(source))
         return is_content and not _LIKELY_FILE.fullmatch(source.path.name)
 
+    def _explain_left_out(self, key: KeyPath, mount: Mount) -> None:
+        service = self._service
+        cause = "this mount is left out, because the image has the source"
+        if mount.read_only:
+            service.warn(key, f"{cause}; `manor up` applies it")
+            return
+        setting = setting_for_path(FILES, os.path.relpath(mount.source, service.project.directory))
+        service.hazard(
+            key,
+            f"{cause}, so a deployment would delete what `{service.name}` writes to {mount.target}",
+            f"to mount it and keep that, write {setting}; if it only serves development, remove it or add `:ro`",
+        )
+
     def _explain(self, key: KeyPath, mount: Mount, source: Source, owner: Source) -> None:
         service = self._service
-        outer = self._sources.volume_around(source)
+        sources = self._sources
+        outer = sources.volume_around(source)
         shown = shown_path(source.path)
         if owner.kind is Kind.DATA and owner.volume not in (service.target.volumes or ()):
             self._explain_new_data(key, source, owner)
-        elif self._sources.hides_host_path(source):
+        elif sources.hides_host_path(source):
             self._explain_hidden_host_path(key, source, owner)
-        elif (file := self._sources.unshipped_file(source)) is not None:
+        elif (file := sources.unshipped_file(source)) is not None:
             cause = f"{shown} is kept in the volume `{owner.volume}`, so local files such as {shown_path(file)}"
             remedy = f"write {setting_for(FILES, source)} to ship them, or {setting_for(DATA, owner)} if that is right"
-            service.warn(key, f"{cause} are not shipped; {remedy}")
-        elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
-            service.warn(key, f"{shown} is shipped from here, and is not shared with the volume `{outer.volume}`")
+            service.hazard(key, f"{cause} are not shipped", remedy)
         elif owner.kind is Kind.SECRET and not mount.read_only:
             service.warn(key, f"{shown} is shipped encrypted and read-only; add `:ro`")
+        elif sources.is_declared(source):
+            return
+        elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
+            cause = (
+                f"{shown} is shipped from here, so the mounts of the volume `{outer.volume}` around it do not show it"
+            )
+            service.hazard(key, cause, f"move it elsewhere, or write {setting_for(FILES, source)} if that is right")
+        elif self._may_lose_journal(mount, source):
+            service.hazard(
+                key,
+                f"{shown} is a database whose newest rows may be in a write-ahead log beside it,"
+                " which deployments, moves and backups would not keep",
+                f"mount its directory, add `:ro`, or write {setting_for(FILES, source)} if it never has such a log",
+            )
         elif owner.kind is not Kind.HOST and is_source_tree(service.spec.build, mount):
             cause = f"the Dockerfile does not copy all of it to {mount.target}"
             service.warn(key, f"{shown} is shipped with each release, because {cause}")
 
+    def _may_lose_journal(self, mount: Mount, source: Source) -> bool:
+        """Return whether a writable database is mounted by itself, in a directory that is not kept."""
+        if source.kind is not Kind.SHIPPED or not source.is_file or mount.read_only:
+            return False
+        spec = self._service.spec
+        kept = (other for other in spec.volumes if other.type != "tmpfs" and not self._sources.is_left_out(spec, other))
+        return not any(Path(other.target) in Path(mount.target).parents for other in kept) and _has_journal(source.path)
+
     def _explain_new_data(self, key: KeyPath, source: Source, owner: Source) -> None:
-        if self._sources.is_declared(owner) and self._sources.is_empty(owner):
+        """Refuse a guess that would put an empty volume where the user may have files."""
+        service = self._service
+        project = service.project.name
+        is_declared = self._sources.is_declared(owner)
+        is_empty = self._sources.is_empty(owner)
+        if is_declared and is_empty:
             return
-        sign = self._sources.sign_of_data(owner.path)
-        what = "the" if owner == source else "a part of the"
-        fate = f"it becomes {what} volume `{owner.volume}`, which starts empty"
-        remedy = f"`manor volumes load {self._service.project.name}/{owner.volume} DIRECTORY` fills it"
-        cause = ""
-        if sign and self._sources.is_guessed(owner) and owner.path.is_relative_to(self._root):
-            cause = f", because {sign}"
-            remedy += f"; to ship its files instead, write {setting_for(FILES, source)}"
-        self._service.warn(key, f"{shown_path(source.path)} is treated as data{cause}: {fate}; {remedy}")
+        shown = shown_path(source.path)
+        fate = f"it becomes {'the' if owner == source else 'a part of the'} volume `{owner.volume}`, which starts empty"
+        load = f"`manor volumes load {project}/{owner.volume} DIRECTORY`"
+        as_data = f"to fill the volume with {load} or leave it empty, write {setting_for(DATA, owner)}"
+        if is_declared:
+            service.warn(key, f"{shown} is treated as data: {fate}; {load} fills it")
+        elif not owner.path.is_relative_to(self._root):
+            allow = _allowance(source.path, read_only=not self._sources.is_written(source)).command(project)
+            cause = f"the project's sandbox does not allow the host path {source.path}, so {fate}"
+            service.hazard(key, cause, f"to use the node's directory, have an administrator run `{allow}`; {as_data}")
+        else:
+            sign = self._sources.sign_of_data(owner.path) if self._sources.is_guessed(owner) else None
+            cause = f"{shown} is treated as data{f', because {sign}' if sign else ''}: {fate}"
+            as_files = f"to ship its files instead, write {setting_for(FILES, source)}"
+            if is_empty:
+                service.warn(key, f"{cause}; {load} fills it; {as_files}")
+            else:
+                service.hazard(key, cause, f"{as_data}; {as_files}")
 
     def _explain_hidden_host_path(self, key: KeyPath, source: Source, owner: Source) -> None:
         project = self._service.project.name
@@ -155,7 +222,7 @@ class Binds:
             f"to use the node's directory, run `manor down -p {project}` and `manor volumes save --archive {volume}`,"
             f" unpack the archive in {owner.path} on the node, run `manor volumes remove {volume}`, and deploy"
         )
-        self._service.warn(key, f"{problem}; {switch}; to keep the volume, write {setting_for(DATA, owner)}")
+        self._service.hazard(key, problem, f"{switch}; to keep the volume, write {setting_for(DATA, owner)}")
 
     @staticmethod
     def _is_apart(source: Source) -> bool:
@@ -191,7 +258,7 @@ class Binds:
         return Tagged("Volume", given(options | {"ship": inside}))
 
     def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
-        needed = Allowances(readonly_paths=(str(path),)) if read_only else Allowances(writable_paths=(str(path),))
+        needed = _allowance(path, read_only=read_only)
         self._service.require_allowance(key, f"the host path {path}", needed, "use a named volume")
         return Tagged("Readonly", str(path)) if read_only else Tagged("Persistent", {"path": str(path)})
 

@@ -16,7 +16,10 @@ from manor.delivery.project_section import DATA
 
 def setting_for(kind: str, source: Source) -> str:
     """Return the line that declares a path as files or data, for a message."""
-    path = source.key
+    return setting_for_path(kind, source.key)
+
+
+def setting_for_path(kind: str, path: str) -> str:
     if not re.match(r"[/~]|\.\.?(/|$)", path):
         path = f"./{path}"
     if not re.fullmatch(r"[\w./~-]+", path):

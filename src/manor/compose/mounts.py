@@ -124,7 +124,7 @@ class Mounts:
         """The options of `!ImageConfig` that say what becomes of the VOLUMEs of the service's own process."""
         if not keeps_image_volumes(self._service):
             return {"volumes": self._anonymous, "temporary-volumes": True}
-        prefix = self._service.name if self._is_single_daemon else None
+        prefix = self._service.name if self._has_one_instance_per_node else None
         return given({"volumes": self._anonymous, "volume-prefix": prefix})
 
     @property
@@ -156,6 +156,12 @@ class Mounts:
         is_scaled = "autoscale" in service.extension or spec.deploy.mode == "global"
         return not (service.is_command or is_scaled) and spec.replicas in (None, 0, 1)
 
+    @property
+    def _has_one_instance_per_node(self) -> bool:
+        """Whether its anonymous volumes can get names. Replicas would then share them, which they do not in Docker."""
+        service = self._service
+        return self._is_single_daemon or (service.spec.deploy.mode == "global" and not service.is_command)
+
     def _add(self, target: str, volume: Tagged | None) -> None:
         if volume is not None:
             self.volumes[posixpath.normpath(target)] = volume
@@ -184,7 +190,7 @@ class Mounts:
         if not given(options):
             self._anonymous.append(posixpath.normpath(mount.target))
             return None
-        if self._is_single_daemon and keeps_image_volumes(service):
+        if self._has_one_instance_per_node and keeps_image_volumes(service):
             options |= {"name": image_volume_name(service.name, posixpath.normpath(mount.target)), "adopts": True}
         return Tagged("Volume", given(options | {"owned": True}))
 
@@ -250,7 +256,11 @@ def tmpfs_options(service: Service, index: int) -> tuple[int, int]:
     """Return the size and mode of an entry of the service's `tmpfs`."""
     options = _written_options(service, index)
     if ignored := sorted(options.keys() - {"size", "mode", "uid", "gid", "rw", "exec", "nosuid", "nodev"}):
-        service.warn(("tmpfs", index), f"`{','.join(ignored)}` is ignored; a tmpfs takes size, mode, uid and gid")
+        cause = f"`{','.join(ignored)}` is ignored, because a tmpfs takes only size, mode, uid and gid"
+        if options.keys() & {"ro", "noexec"}:
+            service.hazard(("tmpfs", index), cause, "remove it")
+        else:
+            service.warn(("tmpfs", index), f"{cause}; remove it")
     try:
         return parse_bytes(options.get("size", "0")) or TMPFS_BYTES, int(options.get("mode", "0"), 8) or TMPFS_MODE
     except ValueError:

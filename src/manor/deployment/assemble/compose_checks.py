@@ -123,7 +123,7 @@ def check_built_mounts(compiled: Compilation, release: BuiltRelease) -> list[Fin
     existing = compiled.facts.stored.volumes or ()
     findings = [
         *check_built_volumes(compiled.project, release, running, existing),
-        *check_shipped_files(release, running, existing),
+        *check_shipped_files(release, compiled.native.sources, running, existing),
         *_check_hostnames(compiled, release.spec),
     ]
     return [finding for finding in findings if finding not in compiled.announced]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from manor.model.release import ReleaseSpec
+from manor.vagga.steps.image_config import is_image_volume
 
 _CHANGES: Final = (
     "this deployment restarts all services once, because they now run as under Docker: `restart`, `init`, host names "
@@ -18,7 +19,14 @@ def with_anonymous_volumes(release: ReleaseSpec) -> list[str]:
     if release.container_format == 1:
         return list(release.daemons)
     declared = release.declared("daemons")
-    return [name for name in release.daemons if declared.get(name, {}).get("instances") not in (None, 0, 1)]
+
+    def has_names(name: str) -> bool:
+        instances = declared.get(name, {}).get("instances")
+        if instances == {"per-node": 1}:
+            return any(is_image_volume(volume, name) for volume in release.daemons[name].named_volumes)
+        return instances in (None, 0, 1)
+
+    return [name for name in release.daemons if not has_names(name)]
 
 
 def describe_new_behavior(running: ReleaseSpec) -> str | None:

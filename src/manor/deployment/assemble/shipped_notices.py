@@ -20,8 +20,10 @@ from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec
 
 
-def check_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]) -> Iterator[Finding]:
-    """Yield the warnings that need no node. `current` is the running release, and `existing` has its volumes."""
+def check_shipped_files(
+    release: BuiltRelease, sources: BindSources, current: ReleaseSpec, existing: Collection[str]
+) -> Iterator[Finding]:
+    """Yield the findings that need no node. `current` is the running release, and `existing` has its volumes."""
     no_longer_shipped = current.shipped_volumes & release.spec.named_volumes
     no_longer_shipped -= {record.volume for record in release.spec.mounts if record.kind == DATA}
     for volume in sorted(no_longer_shipped.intersection(existing)):
@@ -30,9 +32,13 @@ def check_shipped_files(release: BuiltRelease, current: ReleaseSpec, existing: C
             f"the volume `{volume}` keeps its files and gets no updates from this checkout, which mounts it as data",
             release.name,
         )
+    # No deployment changes a database in a directory that the service has written to.
+    written = [path for path, volume in sources.shipped_volumes().items() if volume in existing]
     for database in sorted(set(_databases_with_wal(release))):
+        if any(map(database.resolve().is_relative_to, written)):
+            continue
         yield Finding(
-            Severity.WARNING,
+            Severity.HAZARD,
             f"{visible(shown_path(database))} is shipped without the changes in its -wal file",
             release.name,
             "to include them, run `PRAGMA wal_checkpoint(TRUNCATE)` on it",

@@ -38,11 +38,11 @@ def check_built_volumes(
     project: Project, release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]
 ) -> Iterator[Finding]:
     """Yield the notices about a release whose seeds are recorded. `current` is the running release."""
-    yield from _job_notices(project, release)
+    yield from _job_hazards(project, release)
     for name, daemon, _, config in release.built(release.spec.daemons):
         volumes = {path: volume for path, volume in config.volumes.items() if isinstance(volume, DataVolume)}
         yield from _mount_notices(project, name, volumes, existing)
-        yield from _before_deploy_notices(project, release, name, volumes)
+        yield from _before_deploy_hazards(project, release, name, volumes)
         before = current.daemons.get(name, ServiceRecord()).seeds
         for path, volume in _seeded_volumes(config):
             if volume in before and volume in daemon.seeds and before[volume] != daemon.seeds[volume]:
@@ -61,34 +61,38 @@ def _seeded_volumes(config: ContainerConfig) -> Iterator[tuple[str, str]]:
             yield path, volume.name
 
 
-def _job_notices(project: Project, release: BuiltRelease) -> Iterator[Finding]:
-    """Yield a warning for each anonymous volume of a scheduled job."""
+def _job_hazards(project: Project, release: BuiltRelease) -> Iterator[Finding]:
+    """Yield a hazard for each anonymous volume of a scheduled job."""
     declared = release.spec.declared("commands")
     jobs = {name: record for name, record in release.spec.commands.items() if "schedule" in declared.get(name, ())}
     for name, _, _, config in release.built(jobs):
         for path, volume in config.volumes.items():
             if isinstance(volume, DataVolume) and volume.name is None:
-                yield Finding(
-                    Severity.WARNING,
-                    f"{name}: volume `{path}` is anonymous: its data is lost after each run",
-                    project.at("services", name),
-                    f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
-                    f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
-                )
+                yield _anonymous_volume(project, name, path, "after each run")
 
 
-def _before_deploy_notices(
+def _anonymous_volume(project: Project, name: str, path: str, when: str) -> Finding:
+    return Finding(
+        Severity.HAZARD,
+        f"{name}: volume `{path}` is anonymous: its data is lost {when}",
+        project.at("services", name),
+        f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
+        f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
+    )
+
+
+def _before_deploy_hazards(
     project: Project, release: BuiltRelease, name: str, volumes: Mapping[str, DataVolume]
 ) -> Iterator[Finding]:
-    """Yield a warning for each volume that a service only now takes over, and that its command therefore lacks."""
+    """Yield a hazard for each volume that a service only now takes over, and that its command therefore lacks."""
     command = release.spec.commands.get(f"{name}-before-deploy")
     for path, volume in volumes.items():
         if command is not None and volume.adopts and volume.name not in command.named_volumes:
             yield Finding(
-                Severity.WARNING,
+                Severity.HAZARD,
                 f"{name}: in this deployment, `before-deploy` does not see the data in {path}",
                 project.at("services", name),
-                "if it needs that, run `manor deploy` once more",
+                "deploy once without `before-deploy`, and then with it",
             )
 
 
@@ -98,16 +102,13 @@ def _mount_notices(
     at = project.at("services", name)
     for path, volume in volumes.items():
         if volume.name is None:
-            yield Finding(
-                Severity.WARNING,
-                f"{name}: volume `{path}` is anonymous: its data is lost when the instance is replaced or moved",
-                at,
-                f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume",
-            )
+            yield _anonymous_volume(project, name, path, "when one of the replicas is replaced or moved")
         elif volume.adopts and volume.name not in existing:
+            is_global = project.spec.services[name].deploy.mode == "global"
+            where = "of which each node has its own" if is_global else "which ties the service to one node"
             yield Finding(
                 Severity.NOTICE,
-                f"{name}: {path} is kept in the volume `{volume.name}`, which ties the service to one node;"
+                f"{name}: {path} is kept in the volume `{volume.name}`, {where};"
                 f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 at,
             )
