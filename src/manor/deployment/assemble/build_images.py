@@ -26,6 +26,7 @@ from manor.vagga.activity import Activity
 from manor.vagga.build_stamp import describe_request, use_stamp
 from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
 from manor.vagga.errors import label_options
+from manor.vagga.image_store.location import find_store
 from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
@@ -112,6 +113,11 @@ def build_role_images(
     """Build the roles' images. A dry run does so too: only the result tells which services would change."""
     if command := build_command(options, file):
         build_containers(directory, images_of(roles), display, command, labels)
+    else:
+        from manor.vagga.image_store.copies import was_copied
+
+        if was_copied(store := find_store(directory)):
+            raise DeployFailed(f"{store} is a copy, which may have lost its files' owners; leave out --no-build")
 
 
 def images_of(roles: Mapping[str, ProjectRole]) -> list[str]:

@@ -17,6 +17,7 @@ from manor.vagga.build.deploy_checks import find_warnings, is_deployment
 from manor.vagga.build.explain import changes_of
 from manor.vagga.build.garbage_collection import (
     abandoned_stores,
+    discard_if_altered,
     evict_layers,
     remove_images,
     remove_paths,
@@ -80,6 +81,7 @@ def require(images: Images, names: Iterable[str], check: BuildPolicy) -> dict[st
     wanted = list(dict.fromkeys(names))
     for name in wanted:
         images.check_name(name)
+    discard_if_altered(images)
     if check is BuildPolicy.NO_CHECK:
         return {name: images.current(name).require_whole() for name in wanted}
     missing = [name for name in wanted if images.find(name) is None]
@@ -108,6 +110,7 @@ def build(
     """
     how, store, containers = how or BuildOptions(), images.store, images.project.containers
     store.create()
+    discard_if_altered(images)
     remove_paths(images, store.leftovers())
     order = build_order(list(names), containers)
     started, auto_clean = time.time(), {name for name in order if containers[name].auto_clean}

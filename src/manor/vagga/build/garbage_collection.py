@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, notice, warn
 from manor.vagga.id_ranges import Maps, maps_for
+from manor.vagga.image_store.copies import find_altered_file, mark_verified, stored_trees, was_copied
 from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.location import cached_stores_directory, find_store, recorded_project
 from manor.vagga.image_store.sparse import size_of
@@ -65,6 +66,33 @@ def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
 
     failures: list[str] = run_in_user_namespace(widest_maps(images), work)
     return failures
+
+
+def discard_if_altered(images: Images) -> None:
+    """Delete all images and build caches if a copy of the store has lost its files' owners. Volumes stay.
+
+    Raises PreparationError if some cannot be deleted.
+    """
+    store = images.store
+    is_copy = was_copied(store.base)
+    if is_copy is False or not store.roots.is_dir():
+        return
+    store.refuse_links()
+    trees = stored_trees(store)
+    # buildah's cache has no index to compare a copy with.
+    unindexed = _below(store.cache / "buildah") if store.cache.is_relative_to(store.base) else []
+    doomed = unindexed if is_copy else []
+    if trees and (path := run_in_user_namespace(widest_maps(images), lambda _: find_altered_file(trees))):
+        warn(f"{store.base} has lost owners or modes, as of {visible(path)}; its images are built again")
+        doomed = [*(tree.parent for tree in trees), *unindexed]
+    remove_paths(images, doomed)
+    if left := next(filter(os.path.lexists, doomed), None):
+        raise PreparationError(
+            f"cannot delete {left}, whose files have changed; stop what uses it, or delete it as root"
+        )
+    remove_dangling_links(images)
+    images.forget_images()
+    mark_verified(store.base)
 
 
 def remove_images(images: Images, doomed: Iterable[Image]) -> list[Image]:
