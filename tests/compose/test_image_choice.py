@@ -32,7 +32,7 @@ def load(tmp_path, **service):
         ({"pull_policy": "if_not_present"}, {}, True, "write `pull_policy: build`"),
         ({"pull_policy": "missing"}, {"built": {"app"}}, False, "pass --pull once"),
         ({"pull_policy": "missing"}, {"built": {"app"}, "refresh": True}, True, "is pulled"),
-        ({"pull_policy": "always"}, {"built": {"app"}}, False, "pass --pull once"),
+        ({"pull_policy": "always"}, UNPUBLISHED | {"built": {"app"}}, False, "pass --pull once"),
         ({"pull_policy": "daily"}, UNPUBLISHED, False, "cannot be pulled: manifest unknown"),
         ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {"app"}}, True, "is pulled"),
         ({"build": "absent"}, {}, True, "there is no Dockerfile"),
@@ -47,6 +47,13 @@ def test_a_service_with_image_and_build(tmp_path, keys, known, is_pulled, notice
     assert [notice in warning.text for warning in diagnostics.warnings] == ([True] if notice else [])
 
 
+def test_a_policy_that_follows_the_tag_is_not_passed_over(tmp_path):
+    diagnostics = Diagnostics()
+    choose_images(load(tmp_path, image=IMAGE, build=".", pull_policy="always"), KnownImages(built={"app"}), diagnostics)
+    (hazard,) = diagnostics.hazards
+    assert "`pull_policy: build`" in hazard.remedy
+
+
 @pytest.mark.parametrize(
     ("policy", "seconds"),
     [("missing", None), ("always", 0), ("weekly", 604_800), ("every_1d12h", 129_600), ("refresh", 300), ("x", None)],
@@ -54,7 +61,7 @@ def test_a_service_with_image_and_build(tmp_path, keys, known, is_pulled, notice
 def test_refresh_periods(tmp_path, policy, seconds):
     service = Service("app", load(tmp_path, image=IMAGE, pull_policy=policy, pull_refresh_after="5m"), Diagnostics())
     assert refresh_period(service) == seconds
-    assert bool(service.diagnostics.warnings) == (policy == "x")
+    assert bool(service.diagnostics.errors) == (policy == "x")
 
 
 def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_name(tmp_path):
@@ -116,3 +123,17 @@ def test_a_base_that_only_an_inactive_service_builds_is_named(tmp_path):
     base = {"image": "base", "build": ".", "profiles": ["build"]}
     app = {"build": {"dockerfile_inline": "FROM base\nCOPY --from=own / /", "tags": ["own"]}}
     assert "base is pulled" in Compiled(tmp_path, json.dumps({"services": {"base": base, "app": app}})).warnings
+
+
+@pytest.mark.parametrize(
+    ("keys", "remedy"),
+    [
+        ("scale: 0", "remove the count"),
+        ("deploy: {replicas: 2}", "remove the count"),
+        ("deploy: {replicas: 1, placement: {constraints: [node.role == manager]}}", None),
+        ("deploy: {placement: {constraints: [node.hostname == n2]}}", "remove these constraints"),
+    ],
+)
+def test_a_job_that_would_run_otherwise_than_its_file_says_is_a_hazard(tmp_path, keys, remedy):
+    compiled = Compiled(tmp_path, f"services: {{clean: {{image: app, x-manor: {{schedule: '@daily'}}, {keys}}}}}")
+    assert remedy in compiled.hazards if remedy else not compiled.hazards

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from manor.compose.images import LOCAL_TRANSPORTS, dockerfile_of
 from manor.compose.parser.model import Diagnostics, Project
+from manor.compose.pull_policy import refresh_period
 from manor.compose.service import Service
 from manor.compose.spec import UNUSED_BUILD
 from manor.vagga.inputs.image_references import short_name
@@ -50,7 +51,11 @@ def _is_pulled(services: list[Service], known: KnownImages) -> bool:
     spec = deciding.spec
     assert spec.build is not None
     if any(service.name in known.built for service in services) and not (spec.pull_policy and known.refresh):
-        _say_that_it_is_built(deciding)
+        if spec.pull_policy and refresh_period(deciding) is not None and not known.pull_problem(spec.image):
+            remedy = "write `pull_policy: build`, or pass --pull once to run the published image"
+            deciding.hazard(("pull_policy",), f"Docker would pull {spec.image}, but a build of it runs", remedy)
+        else:
+            _say_that_it_is_built(deciding)
         return False
     if spec.build.dockerfile_inline is None and not os.path.isfile(dockerfile_of(spec.build)):
         is_local_name = "/" not in spec.image  # a registry may have it for another program

@@ -21,7 +21,7 @@ def refresh_period(service: Service) -> float | None:
     period = _PERIODS.get(policy, period)
     if not re.fullmatch(f"(?:{_SPAN})+", period):
         choices = "`missing`, `always`, `build`, `daily`, `weekly` or a period such as `every_12h`"
-        service.warn(("pull_policy",), f"this policy is taken as `missing`; write {choices}")
+        service.error(("pull_policy",), f"unknown pull policy; write {choices}")
         return None
     return sum(int(count) * _UNIT_S[unit] for count, unit in re.findall(_SPAN, period))
 

@@ -45,9 +45,14 @@ def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
 
 
 def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
-    for key in ("ports", "scale", "deploy.replicas", "deploy.placement"):
-        if service.get(key) not in (None, [], {}):
-            service.warn(tuple(key.split(".")), f"`{key}` is ignored for `{service.name}`, which runs to completion")
+    if service.spec.ports:
+        service.warn(("ports",), f"`ports` is ignored for `{service.name}`, which runs to completion")
+    if service.spec.replicas not in (None, 1):
+        path = ("deploy", "replicas") if service.get("scale") is None else ("scale",)
+        service.hazard(path, f"`{service.name}` is a job, which runs once whatever its count is", "remove the count")
+    if placement_rules(service):
+        cause = f"`{service.name}` is a job, which runs on any node or where its volumes are"
+        service.hazard(("deploy", "placement", "constraints"), cause, "remove these constraints")
     for key in service.extension.keys() & {"domains", "routes", "autoscale"}:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
     _warn_if_optional(service, services)
