@@ -16,6 +16,7 @@ from manor.deployment.assemble.compilation import (
     load_compose,
 )
 from manor.deployment.assemble.compose_project import ComposeProject, prepare_build
+from manor.deployment.assemble.moved_tags import check_moved_tags
 from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.release import DeployFailed
@@ -63,6 +64,7 @@ class Team:
         compiled = prepare_build(self.cluster, source, RoleInfo(versions=["v1"]), None if is_removed else "v1", review)
         session = Session(Connection(self.cluster), QuietDisplay(Mock()))
         (release,) = ComposeProject(source).build(session, compiled, review, ExitStack())
+        self.built = release
         self.release = release.metadata
         (layer,) = (
             find_store(root) / ".roots" / name / "root"
@@ -106,6 +108,24 @@ def test_the_clusters_image_stays_until_someone_pulls(team):
     with pytest.raises(DeployFailed, match=f"{digest}, which the cluster runs.*--pull"):
         team.deploy("too-late")
     assert team.deploy("laptop", pull=True) == "19"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_base", [False, True])
+def test_an_unchanged_deployment_tells_of_a_tag_that_has_moved(team, is_base):
+    image = team.registry.image
+    if is_base:
+        team.services = {"db": {"build": {"context": ".", "dockerfile_inline": f"FROM {image}\nENV A=b"}}}
+    team.registry.push("17")
+    team.deploy("laptop")
+    assert list(check_moved_tags([team.built])) == []
+    team.registry.push("18")
+    (finding,) = check_moved_tags([team.built])
+    assert finding.message == f"the registry has another {image} than the one that runs"
+    team.registry.shutdown()
+    team.registry.server_close()
+    (finding,) = check_moved_tags([team.built])
+    assert finding.message.startswith(f"cannot tell whether there is a newer {image}: {team.registry.address}: ")
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from manor.deployment.assemble.build_images import needs_node
 from manor.deployment.release import DeployFailed
 from manor.vagga import builder_choice
 from manor.vagga.builder_choice import BuilderKind, UnknownBuilder, builds_on_node, choose_builder, requested_builder
-from manor.vagga.inputs.registry_tags import can_ask_registries
+from manor.vagga.inputs.registry_tags import has_registry_tool
 
 READY = 'case "$1" in version) echo linux;; esac'
 STOPPED = 'test "$1" = buildx'
@@ -80,7 +80,7 @@ def test_the_option_wins_over_the_environment(monkeypatch):
 @pytest.mark.parametrize(("docker", "expected"), [(STOPPED, True), (WITHOUT_BUILDKIT, False), (None, False)])
 def test_docker_queries_registries_only_with_buildx(install, docker, expected):
     install(docker=docker)
-    assert can_ask_registries() is expected
+    assert has_registry_tool() is expected
 
 
 @pytest.mark.parametrize(("option", "setting"), [("docker", "--builder docker"), (None, "MANOR_BUILDER=buildah")])

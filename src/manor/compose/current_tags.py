@@ -39,15 +39,10 @@ class CurrentTags:
             self._lookups = msgspec.json.decode((find_store(root) / _FILE).read_bytes(), type=dict[str, _Lookup])
 
     def pull_problem(self, image: str, architecture: str | None = None) -> str | None:
-        """Return why the registry does not serve an image, or None.
-
-        Also None if no program here can query registries.
-        """
-        from manor.vagga.inputs.registry_tags import can_ask_registries
-
+        """Return why the registry does not serve an image, or None."""
         reference = f"docker://{image}"
         try:
-            if can_ask_registries() and f"{reference} {architecture}" not in self._lookups:
+            if f"{reference} {architecture}" not in self._lookups:
                 self._look_up(reference, architecture)
         except ManorError as error:
             return str(error)
@@ -86,12 +81,7 @@ class CurrentTags:
     def _look_up_for(
         self, service: Service, key: tuple[str, ...], reference: str, architecture: str | None
     ) -> PulledImage | None:
-        from manor.vagga.inputs.registry_tags import can_ask_registries
-
         name = reference.removeprefix("docker://")
-        if not can_ask_registries():
-            service.warn(key, f"this computer cannot look for a newer {name}; install skopeo, or pass --pull")
-            return None
         try:
             return self._look_up(reference, architecture)
         except ManorError as error:

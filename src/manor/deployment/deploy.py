@@ -12,6 +12,7 @@ from manor.client.connection import Connection
 from manor.delivery.names import check_role_version
 from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.kept_images import keep_running_images
+from manor.deployment.assemble.moved_tags import check_moved_tags
 from manor.deployment.assemble.provenance import (
     Provenance,
     check_provenance,
@@ -86,6 +87,8 @@ def _deploy(
         plans = make_plans(connection, changes, options)
         if any(plan.release is not None for plan in plans):
             review.report(check_uncommitted(provenance))
+        elif not (options.pull or options.keep_tags):
+            review.report(check_moved_tags(releases))
 
         # Confirm. Nothing has changed so far.
         confirm_plans(session, changes, plans, options, review)

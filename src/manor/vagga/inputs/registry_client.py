@@ -1,8 +1,8 @@
 """Requests of the OCI distribution specification that skopeo cannot make. Callers turn to skopeo if one fails.
 
-There are two, which use skopeo's mirrors and logins: a `HEAD` that shows a tag has not moved, and the pull of an image
-that it refuses for its form, such as a Docker manifest with zstd layers. Nothing is pulled for which the user's policy
-requires a signature.
+They use skopeo's mirrors and logins: a `HEAD` that shows a tag has not moved, a lookup that starts no program, and the
+pull of an image that skopeo refuses for its form, such as a Docker manifest with zstd layers. Nothing is pulled for
+which the user's policy requires a signature.
 """
 
 from __future__ import annotations
@@ -101,6 +101,17 @@ def current_digest(reference: str) -> str | None:
         with contextlib.suppress(*_FAILURES), _Session(source).open("HEAD", f"manifests/{source.version}") as response:
             return response.headers.get("Docker-Content-Digest")
     return None
+
+
+def find_image(reference: str, architecture: str) -> RemoteImage:
+    """Look up a reference in its mirrors, and then in its registry. Raises PreparationError."""
+    problem = "registries.conf blocks it, or cannot be read"
+    for source in find_sources(reference):
+        try:
+            return select_image(_Session(source).fetch_manifest, architecture)
+        except _FAILURES as error:
+            problem = f"{source.registry}: {getattr(error, 'reason', error)}"
+    raise PreparationError(problem)
 
 
 def pull_unusual_image(reference: str, architecture: str, to: Path) -> bool:

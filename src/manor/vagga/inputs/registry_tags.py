@@ -6,14 +6,18 @@ import contextlib
 import hashlib
 import re
 import shutil
+import threading
 import time
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
+from manor.kernel.threads import preload_msgspec_types
 from manor.vagga.builder_choice import has_buildx
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.platforms import host_architecture
@@ -24,6 +28,7 @@ from manor.vagga.inputs.image_references import without_ignored_tag
 from manor.vagga.warm_start.plan_cache import cache_directory
 
 RESPOND_WITHIN_S: Final = 30
+_GLANCE_S: Final = 5
 FAILURE_KEPT_S: Final = 3600  # so that a registry that never responds does not delay each build
 
 
@@ -34,16 +39,40 @@ class _Lookup(msgspec.Struct):
     image: PulledImage
 
 
-def can_ask_registries() -> bool:
+def has_registry_tool() -> bool:
     return shutil.which("skopeo") is not None or has_buildx()
 
 
-def resolve_tag(reference: str, architecture: str | None) -> PulledImage:
+def find_current_images(images: Collection[PulledImage]) -> dict[PulledImage, PulledImage | str]:
+    """Return what each image's tag stands for, or why that is unknown. All lookups together get `_GLANCE_S`."""
+    import manor.vagga.inputs.registry_client  # noqa: F401 (its structs must exist before they are preloaded)
+
+    found: dict[PulledImage, PulledImage | str] = dict.fromkeys(images, f"no response within {_GLANCE_S} s")
+
+    def look_up(image: PulledImage) -> None:
+        try:
+            found[image] = resolve_tag(image.reference, image.architecture, uses_tool=False)
+        except ManorError as error:
+            found[image] = str(error)
+
+    preload_msgspec_types()
+    # A lookup that is late is abandoned, so it must not have started a program.
+    threads = [threading.Thread(target=look_up, args=(image,), daemon=True) for image in images]
+    deadline = time.monotonic() + _GLANCE_S
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return dict(found)
+
+
+def resolve_tag(reference: str, architecture: str | None, *, uses_tool: bool = True) -> PulledImage:
     """Look up a `docker://` reference with the user's logins. Raises PreparationError.
 
     Docker Hub counts each manifest as a pull, so none is fetched again while the tag stays where it was.
+    With `uses_tool`, skopeo or Docker makes the requests, if one of them is installed.
     """
-    from manor.vagga.inputs.registry_client import current_digest, select_image  # urllib and ssl are slow to import
+    from manor.vagga.inputs.registry_client import current_digest, find_image, select_image  # ssl is slow to import
 
     architecture = architecture or host_architecture()
     file = _lookup_file(reference, architecture)
@@ -51,7 +80,10 @@ def resolve_tag(reference: str, architecture: str | None) -> PulledImage:
         last = msgspec.json.decode(file.read_bytes(), type=_Lookup) if file else None
         if last and current_digest(reference) == last.listed_in:
             return last.image
-    found = select_image(partial(_fetch_manifest, reference), architecture)
+    if uses_tool and has_registry_tool():
+        found = select_image(partial(_fetch_manifest, reference), architecture)
+    else:
+        found = find_image(reference, architecture)
     image = PulledImage(reference=reference, architecture=architecture, id=found.config.digest, digest=found.digest)
     if file:
         with contextlib.suppress(OSError):
