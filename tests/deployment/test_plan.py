@@ -339,6 +339,19 @@ def test_each_step_names_its_conditions_also_if_it_seems_done():
     assert (plan.goal.ready, plan.goal.served, plan.goal.version) == (["db"], ["web", "db", "api"], None)
 
 
+def test_a_service_that_restarts_with_another_is_replaced_once():
+    def release(image):
+        return ReleaseSpec.read({"daemons": {"db": {"image": image}, "web": {"image": "w", "restarts_with": ["db"]}}})
+
+    def steps(**wanted):
+        return [(step.action.name, step.service) for step in planner.make_plan(state, Wanted(**wanted)).services]
+
+    state = ProjectState(name="shop", version="v1", release=release("old"), instances={"db": 1, "web": 1})
+    assert steps(release=release("new")) == [("REPLACE", "db"), ("REPLACE", "web")]
+    assert steps(restarted=("db",)) == steps(restarted=("web", "db")) == [("RESTART", "db"), ("REPLACE", "web")]
+    assert steps(restarted=("web",)) == [("RESTART", "web")]
+
+
 def test_a_release_that_the_node_does_not_show_is_not_called_safe():
     state = ProjectState(
         name="shop", version="v2", release=ReleaseSpec.read({"daemons": {}}), volumes=frozenset({"data"})

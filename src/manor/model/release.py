@@ -5,7 +5,7 @@ whatever is not understood is stored again as it was read. The scheduler does no
 if all fields that say how to run it are valid.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
 from typing import Annotated, Any, Final, Literal, Self
 
@@ -68,6 +68,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         named_ports: the ports that its Compose file names. Without the list, its ports are no evidence of a failure.
         rebalance: its instances may be moved to spread them evenly.
         after_started: the daemons in its `after` that are not awaited for ever if they run.
+        restarts_with: the daemons in its `after` whose replacement replaces it too, once they are ready.
         min_age_once: after one instance has reached `min-age`, the others count as soon as they are ready.
         start_ahead: while new instances wait for `min-age`, further ones start, up to one for each node.
         architecture: that of its image. Without one, it may be placed on any node.
@@ -92,6 +93,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     named_ports: list[str] | None = None
     rebalance: bool = True
     after_started: list[str] = []
+    restarts_with: list[str] = []
     min_age_once: bool = False
     start_ahead: bool = False
     architecture: str | None = None
@@ -237,6 +239,13 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
         """Return the written options of the role's `daemons`, `commands`, `volumes` or `backups`, by name."""
         entries = (self.role or {}).get(kind) or {}
         return {name: options or {} for name, options in entries.items()}
+
+    def with_dependents(self, daemons: Iterable[str]) -> list[str]:
+        """Return the daemons, and then all that restart with them, transitively."""
+        found = list(dict.fromkeys(daemons))
+        for name in found:
+            found += [other for other, one in self.daemons.items() if name in one.restarts_with and other not in found]
+        return found
 
     def map_services(self, change: Callable[[str, ServiceRecord], ServiceRecord]) -> Self:
         """Return the release with each daemon and command replaced by `change` of its name and record."""

@@ -646,3 +646,45 @@ def test_a_check_that_fails_while_another_service_is_down_keeps_the_deadline(pla
     assert role(after(play, 1))["update"]["direction"] == "forward"
     del states["web"]
     assert "fails its health check" in role(after(play, 0.5))["failed_versions"]["v3"]["reason"]
+
+
+def with_database(image):
+    """Return daemons of which `api` restarts with `db`, and `admin` with `api`."""
+    return {
+        "admin": {"image": "admin", "restarts_with": ["api"]},
+        "api": {"image": "api", "restarts_with": ["db"]},
+        "db": {"image": image},
+    }
+
+
+def entries(play, daemon):
+    return {name for _, name in running(play) if daemon in name}
+
+
+@pytest.mark.parametrize("how", ["update", "restart"])
+def test_a_daemon_restarts_with_its_dependency_once_that_is_ready(play, how):
+    update(play, "v2", **with_database("db"))
+    settle(play)
+    before = {daemon: entries(play, daemon) for daemon in ("db", "api", "admin", "web")}
+    if how == "update":
+        update(play, "v3", **with_database("newer"))
+    else:
+        answer_to(play, role="site", action="restart", daemon="db")
+    started = {}
+    for tick in range(120):
+        after(play, 1 / 60)
+        started = {daemon: tick for daemon in before if entries(play, daemon) - before[daemon]} | started
+    assert started["db"] < started["api"] < started["admin"] and "web" not in started
+    assert all(entries(play, daemon).isdisjoint(before[daemon]) for daemon in started)
+
+
+def test_a_dependency_that_never_gets_ready_restarts_no_other_daemon(play, states):
+    update(play, "v2", **with_database("db"))
+    settle(play)
+    before = entries(play, "api")
+    states["broken"] = "starting"
+    update(play, "v3", **with_database("broken"))
+    for _ in range(30):
+        after(play, 0.2)
+        assert entries(play, "api") == before
+    assert "broken" not in images(play)

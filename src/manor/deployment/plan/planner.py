@@ -77,7 +77,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
     count_steps = list(_count_steps(state, wanted.counts))
     done = tuple(step for step in count_steps if step.after == state.manual_counts.get(step.service))
     services += [step for step in count_steps if step not in done]
-    services += [_restart_step(state, service) for service in wanted.restarted]
+    services += _restart_steps(state, wanted.restarted)
     services += _pause_steps(state, wanted.restored)
     hazards = (*map(Hazard, wanted.hazards), *_release_hazards(state, wanted), *_sharing_hazards(state, wanted.counts))
     guarantees = []
@@ -148,25 +148,30 @@ def _mounted_by(process: ServiceRecord) -> set[str]:
 
 def _daemon_steps(state: ProjectState, old: _Contents, new: _Contents) -> Iterator[ServiceStep]:
     update = _forecast(state, old, new)
+    kept = old.daemons.keys() & new.daemons.keys()
+    replaced = new.release.with_dependents(
+        name
+        for name in kept
+        if old.daemons[name] != new.daemons[name]
+        or old.role.daemons[name].placement != new.role.daemons[name].placement
+    )
     for name in sorted({*old.daemons, *new.daemons}):
-        if name in old.daemons and name in new.daemons:
-            yield from _update_steps(state, old, new, name, _update_order(state, update, name))
+        if name in replaced and name in kept:
+            if state.manual_counts.get(name) == 0:
+                yield ServiceStep(Action.UPDATE_STOPPED, name)
+            else:
+                yield ServiceStep(Action.REPLACE, name, _update_order(state, update, name))
+        if name in kept:
+            yield from _setting_steps(state, old, new, name)
         else:
             action = Action.ADD if name in new.daemons else Action.REMOVE
             yield ServiceStep(action, name, Order.STOP_FIRST if hands_over(update, name) else None)
 
 
-def _update_steps(
-    state: ProjectState, old: _Contents, new: _Contents, name: str, order: Order | None
-) -> Iterator[ServiceStep]:
+def _setting_steps(state: ProjectState, old: _Contents, new: _Contents, name: str) -> Iterator[ServiceStep]:
     before = old.role.daemons[name]
     after = new.role.daemons[name]
     manual_count = state.manual_counts.get(name)
-    if old.daemons[name] != new.daemons[name] or before.placement != after.placement:
-        if manual_count == 0:
-            yield ServiceStep(Action.UPDATE_STOPPED, name)
-        else:
-            yield ServiceStep(Action.REPLACE, name, order)
     covered = ["placement", "variables", "resources", "volumes"]
     if before.instances != after.instances and isinstance(before.instances, int) and isinstance(after.instances, int):
         covered.append("instances")
@@ -240,6 +245,15 @@ def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Itera
 
 def _running_setups(state: ProjectState) -> Mapping[str, Setup]:
     return {} if state.slot is None else state.slot.daemons
+
+
+def _restart_steps(state: ProjectState, services: tuple[str, ...]) -> Iterator[ServiceStep]:
+    """Yield a step for each service, and for those that the scheduler replaces with it, which need no restart."""
+    along = {other for service in services for other in state.release.with_dependents([service])[1:]}
+    yield from (_restart_step(state, service) for service in services if service not in along)
+    for service in sorted(along):
+        if state.instances.get(service):
+            yield msgspec.structs.replace(_restart_step(state, service), action=Action.REPLACE)
 
 
 def _restart_step(state: ProjectState, service: str) -> ServiceStep:

@@ -90,8 +90,7 @@ def make_plans(reads: Connection, changes: Sequence[Change], options: ChangeOpti
     """Return a plan for each change, with all that executing and verifying it need. Raises DeployFailed."""
     if options.allow_empty:
         changes = _with_permission(changes, options.allow_empty)
-    if options.dry_run:
-        changes = [_with_restarted_release(reads, change) for change in changes]
+    changes = [_with_restarted_release(reads, change) for change in changes]
     plans = [_plan(change) for change in changes]
     is_repeated = all(plan.is_empty for plan in plans)
     completed = []
@@ -171,7 +170,7 @@ def describe_restore(agent: Client, keys: Collection[str]) -> list[str]:
 
 
 def _with_restarted_release(reads: Connection, change: Change) -> Change:
-    """Add the running release to a restart, whose order depends on which mounts are read-only."""
+    """Add the running release to a restart. It decides the order, and which services restart too."""
     state = change.state
     if not change.wanted.restarted or state.slot is None:
         return change

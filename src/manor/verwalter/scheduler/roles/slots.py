@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from manor.model.declaration import Pin
+from manor.model.release import ReleaseSpec
 from manor.model.responses import Phase
 from manor.model.role_state import Failure, Slot, Update
 from manor.model.rules.nodes import COMPLETED, READY
@@ -160,15 +161,18 @@ def _next_suffixes(role: RoleRound, new: Slot, restart: Container[str]) -> Itera
     declared = role.role_of(new).daemons
     # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
     replaces_all = any(node.outdated for node in role.nodes.values())
-    for daemon in sorted(old.daemons.keys() & new.daemons.keys() & declared.keys()):
-        is_replaced = (
-            replaces_all
-            or daemon in restart
-            or old.daemons[daemon] != new.daemons[daemon]
-            or declared_before[daemon].placement != declared[daemon].placement
-        )
+    kept = sorted(old.daemons.keys() & new.daemons.keys() & declared.keys())
+    replaced = role.releases.usable.get(new.version, ReleaseSpec()).with_dependents(
+        daemon
+        for daemon in kept
+        if replaces_all
+        or daemon in restart
+        or old.daemons[daemon] != new.daemons[daemon]
+        or declared_before[daemon].placement != declared[daemon].placement
+    )
+    for daemon in kept:
         suffix = role.suffix(daemon, role.state.slot)
-        yield daemon, other_slot(suffix) if is_replaced else suffix
+        yield daemon, other_slot(suffix) if daemon in replaced else suffix
 
 
 def _drop_other(role: RoleRound) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from manor.model.declaration import Step
 from manor.model.names import name_nodes
+from manor.model.release import ReleaseSpec
 from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.handover import awaits_ingress, find_nodes_without_protection
@@ -141,8 +142,14 @@ def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str]
     """Raise the goals of the changed daemons. Returns None once that share of each is ready in the growing slot."""
     if update.phase is not Phase.REVERTING and (wait := _await_images(role, update)) is not None:
         return wait
-    waits = []
-    for daemon in itertools.filterfalse(role.is_unchanged, daemons or role.declaration.daemons):
+    waits: list[Wait] = []
+    # A daemon that restarts with another waits for that one, except in a revert, which has no time to lose.
+    release = ReleaseSpec() if update.phase is Phase.REVERTING else role.release_in(update.growing)
+    changed = itertools.filterfalse(role.is_unchanged, daemons or role.declaration.daemons)
+    dependents = {daemon: release.with_dependents([daemon]) for daemon in changed}
+    for daemon in sorted(dependents, key=lambda daemon: -len(dependents[daemon])):
+        if any(daemon in dependents[wait.subject] for wait in waits):
+            continue
         if (wait := find_unprepared(role, daemon)) is not None:
             waits.append(wait)
         elif not _daemon_reached(role, update, daemon, update.growing, _raise_goal(role, update, daemon, share)):
