@@ -347,10 +347,10 @@ def test_no_replicas_do_not_silently_leave_a_job_scheduled(directory):
     assert "`deploy.replicas` is ignored" in compiled.warnings
 
 
-def test_an_alias_that_other_projects_cannot_resolve_gets_a_warning(directory):
+def test_an_alias_that_other_projects_cannot_resolve_is_a_hazard(directory):
     networks = "{default: {aliases: [own.example]}, edge: {aliases: [api, api.example]}}"
     text = f"services:\n  web: {{build: ., networks: {networks}}}\nnetworks:\n  edge: {{external: true}}\n"
-    (warning,) = Compiled(directory, text, own_sandbox=True).warnings.splitlines()
+    (warning,) = Compiled(directory, text, own_sandbox=True).hazards.splitlines()
     assert "other projects cannot resolve `api.example`" in warning
     assert warning.endswith("use an alias without a dot, or `web.shop`")
 

@@ -29,12 +29,12 @@ def load(tmp_path, **service):
         ({"image": "shop_app"}, {}, False, None),
         ({"pull_policy": "build"}, {}, False, None),
         ({"pull_policy": "never"}, {}, False, None),
-        ({"pull_policy": "if_not_present"}, {}, True, "write `pull_policy: build`"),
+        ({"pull_policy": "if_not_present"}, {}, True, None),
         ({"pull_policy": "missing"}, {"built": {"app"}}, False, "pass --pull once"),
-        ({"pull_policy": "missing"}, {"built": {"app"}, "refresh": True}, True, "is pulled"),
+        ({"pull_policy": "missing"}, {"built": {"app"}, "refresh": True}, True, None),
         ({"pull_policy": "always"}, UNPUBLISHED | {"built": {"app"}}, False, "pass --pull once"),
         ({"pull_policy": "daily"}, UNPUBLISHED, False, "cannot be pulled: manifest unknown"),
-        ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {"app"}}, True, "is pulled"),
+        ({"pull_policy": "daily"}, UNPUBLISHED | {"pulled": {"app"}}, True, None),
         ({"build": "absent"}, {}, True, "there is no Dockerfile"),
         ({"build": "absent"}, {"built": {"app"}}, False, "is built here"),
         ({"build": "absent", "image": "shop_app"}, {}, False, None),
@@ -80,7 +80,7 @@ def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_
         ("logging: {driver: gelf}", "forward them"),
         ("logging: {driver: json-file, options: {max-size: 1m}}", None),
         ("mem_swappiness: 0", "only `mem_limit`"),
-        ("depends_on: {db: {condition: service_started, restart: true}}", "`manor restart shop/app`"),
+        ("depends_on: {db: {condition: service_started, restart: true}}", None),
         ("links: [db]", None),
         ("pull_policy: never", "docker-archive:FILE"),
         ("volumes: ['/etc/localtime:/etc/localtime:ro']", "set `TZ`"),
@@ -92,8 +92,9 @@ def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_
         ("deploy: {update_config: {failure_action: continue}}", "rolls back instead"),
     ],
 )
-def test_a_key_is_accepted_and_has_a_warning_if_docker_would_act_on_it(tmp_path, keys, remedy):
-    warnings = Compiled(tmp_path, f"services: {{db: {{image: db}}, app: {{image: app, {keys}}}}}").warnings
+def test_a_key_is_accepted_and_is_reported_if_docker_would_act_on_it(tmp_path, keys, remedy):
+    compiled = Compiled(tmp_path, f"services: {{db: {{image: db}}, app: {{image: app, {keys}}}}}")
+    warnings = compiled.warnings + compiled.hazards
     assert remedy in warnings if remedy else warnings == ""
 
 
@@ -122,7 +123,7 @@ def test_services_with_one_image_get_one_choice(tmp_path):
 def test_a_base_that_only_an_inactive_service_builds_is_named(tmp_path):
     base = {"image": "base", "build": ".", "profiles": ["build"]}
     app = {"build": {"dockerfile_inline": "FROM base\nCOPY --from=own / /", "tags": ["own"]}}
-    assert "base is pulled" in Compiled(tmp_path, json.dumps({"services": {"base": base, "app": app}})).warnings
+    assert "base is pulled" in Compiled(tmp_path, json.dumps({"services": {"base": base, "app": app}})).hazards
 
 
 @pytest.mark.parametrize(

@@ -53,6 +53,7 @@ VALUES = {
     "extends.service": "inactive",
     "extends.file": "below/base.yaml",
     "env_file.path": "other-variables",
+    "label_file": "other-variables",
     "env_file.required": False,
     "depends_on.required": False,
     "env_file.format": "raw",
@@ -185,7 +186,7 @@ def outcome_of_text(directory, text):
     with suppress(ConfigError):
         files = compile_release(parsed, Target(encrypt=lambda _, value: value.hex()), diagnostics).files("default")
         deployed = files, [tag_period(Service(name, parsed, diagnostics)) for name in parsed.spec.services]
-    return deployed, [problem.text for problem in (*diagnostics.errors, *diagnostics.warnings)]
+    return deployed, [*(error.text for error in diagnostics.errors), *(one.message for one in diagnostics.findings)]
 
 
 def treatment_of(key):
@@ -200,7 +201,7 @@ def fault(directory, key):
         return "no value parses; add one to VALUES"
     deployed, messages = with_key
     treatment = treatment_of(key)
-    if treatment in (Treatment.WARNED, Treatment.REFUSED):
+    if treatment in (Treatment.WARNED, Treatment.HAZARD, Treatment.REFUSED):
         is_reported = messages and (deployed is None) == (treatment is Treatment.REFUSED)
         return None if is_reported else "it is not reported as keys.py says"
     if deployed is None:

@@ -45,7 +45,7 @@ def test_only_capabilities_that_work_are_asked_of_the_administrator(tmp_path):
 def test_the_others_get_a_warning_even_if_they_are_allowed(tmp_path, allowed):
     warnings = compiled(tmp_path, f"cap_add: [{', '.join(CAPABILITIES)}]", capabilities=allowed).warnings
     silent = {name for name in CAPABILITIES if f" {name} has no effect: " not in warnings}
-    assert silent == {*OWN_ROOT_CAPABILITIES, *WORKING} - {"NET_RAW"}
+    assert silent == {*OWN_ROOT_CAPABILITIES, *WORKING} - {"NET_RAW"} | {"NET_ADMIN"}  # which is a hazard
 
 
 def test_an_unknown_capability_is_refused(tmp_path):

@@ -143,7 +143,7 @@ def test_a_host_name_that_earlier_releases_took_is_only_ignored(directory):
 
 def test_stop_signals(directory):
     assert "stop-signal: PWR" in image_yaml(directory, "stop_signal: '30'")
-    assert "SIGTERM is sent instead" in compiled(directory, "stop_signal: SIGRTMIN+3").warnings
+    assert "SIGTERM is sent instead" in compiled(directory, "stop_signal: SIGRTMIN+3").hazards
 
 
 def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(directory):

@@ -217,7 +217,7 @@ def test_the_scheme_label_becomes_an_option(tmp_path, label, scheme):
 def test_sticky_sessions_are_never_dropped_silently(tmp_path):
     text = WEB + "    x-manor: {routes: [{domain: a.test, sticky: %s}]}\n"
     assert (
-        "`sticky` is ignored" in Compiled(tmp_path, text % "true" + "    network_mode: host", own_sandbox=True).warnings
+        "`sticky` is ignored" in Compiled(tmp_path, text % "true" + "    network_mode: host", own_sandbox=True).hazards
     )
     for value, problem in (
         ("{nmae: a}", "nmae"),
@@ -302,12 +302,12 @@ def test_listings_show_a_loopback_address():
         ("name: __Host-id, same-site: none", False),
     ],
 )
-def test_a_cookie_that_browsers_discard_gets_a_warning(tmp_path, cookie, is_discarded):
+def test_a_cookie_that_browsers_discard_is_a_hazard(tmp_path, cookie, is_discarded):
     text = WEB + "    x-manor: {routes: [{domain: www.shop.test, sticky: {%s}}]}\n"
-    assert ("browsers discard" in Compiled(tmp_path, text % cookie).warnings) == is_discarded
+    assert ("browsers discard" in Compiled(tmp_path, text % cookie).hazards) == is_discarded
 
 
-def test_a_second_target_for_a_published_port_gets_a_warning(tmp_path):
+def test_a_second_target_for_a_published_port_is_a_hazard(tmp_path):
     text = WEB + "    ports: ['8080:80', '%s']\n"
-    assert "port 8080 already leads to 80, so this is ignored" in Compiled(tmp_path, text % "8080:81").warnings
-    assert not Compiled(tmp_path, text % "8080:81/udp").warnings
+    assert "port 8080 already leads to 80, so this is ignored" in Compiled(tmp_path, text % "8080:81").hazards
+    assert not Compiled(tmp_path, text % "8080:81/udp").hazards

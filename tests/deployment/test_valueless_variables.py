@@ -9,10 +9,10 @@ from tests.compose.unbuilt_release import unbuilt_release
 @pytest.mark.parametrize(
     ("environment", "is_reported"), [("{APP_DEBUG: }", True), ("{APP_DEBUG: ''}", False), ("{UNKNOWN: }", False)]
 )
-def test_a_value_of_the_image_that_stays_gets_a_warning(tmp_path, environment, is_reported):
+def test_a_value_of_the_image_that_stays_is_a_hazard(tmp_path, environment, is_reported):
     release = unbuilt_release(tmp_path, f"services: {{web: {{image: x, environment: {environment}}}}}")
     [(_, _, _, config)] = release.built(release.spec.daemons)
     config.environ["APP_DEBUG"] = "1"
-    messages = [finding.message for finding in check_valueless_variables(release.compose, release)]
+    messages = [str(finding) for finding in check_valueless_variables(release.compose, release)]
     expected = "`APP_DEBUG` has no value here, so `web` gets the one of its image, unlike in Docker"
-    assert messages == [expected] * is_reported
+    assert [line.startswith("hazard: ") and expected in line for line in messages] == [True] * is_reported

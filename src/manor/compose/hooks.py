@@ -21,8 +21,8 @@ def read_hooks(service: Service, stage: Stage) -> list[Hook]:
     hooks = []
     for index, spec in enumerate(service.spec.post_start if stage == "post_start" else service.spec.pre_stop):
         if spec.privileged:
-            remedy = "set `user: root` here, and `cap_add` in the service"
-            service.warn((stage, index, "privileged"), f"`privileged` is ignored; {remedy}")
+            remedy = "replace it with `user: root` here, and `cap_add` in the service"
+            service.hazard((stage, index, "privileged"), "`privileged` is ignored", remedy)
         inherited = service.project.variables
         values = {name: inherited.get(name) if value is None else value for name, value in spec.environment.items()}
         environ = tuple(f"{name}={value}" for name, value in sorted(values.items()) if value is not None)

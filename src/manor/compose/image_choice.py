@@ -70,7 +70,6 @@ def _is_pulled(services: list[Service], known: KnownImages) -> bool:
     if not must_pull and (problem := known.pull_problem(spec.image)):
         deciding.warn(("image",), f"{spec.image} is built, because it cannot be pulled: {problem}")
         return False
-    deciding.warn(("build",), f"{spec.image} is pulled, as `pull_policy` says; to build it, write `pull_policy: build`")
     return True
 
 

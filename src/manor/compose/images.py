@@ -89,11 +89,11 @@ def _tags(service: Service) -> list[str]:
     return [short_name(tag) for tag in (image, *(service.get("build.tags") or ()))]
 
 
-def _warn_of_inactive_builder(service: Service, key: str, image: str) -> None:
+def _check_inactive_builder(service: Service, key: str, image: str) -> None:
     for name, inactive in service.project.inactive.items():
         if inactive.get("build") and short_name(inactive.get("image", "")) == short_name(image):
             cause = f"{image} is pulled, because `{name}`, which builds it, is in an inactive profile"
-            service.warn((key,), f"{cause}; give that service `scale: 0` instead")
+            service.hazard((key,), cause, "give that service `scale: 0` instead")
 
 
 class _Builds:
@@ -138,16 +138,17 @@ class _Builds:
             if base is not None and (name in contexts or name not in _tags(service)):
                 bases[image.name] = base
             elif name not in contexts:
-                _warn_of_inactive_builder(service, "build", image.name)
+                _check_inactive_builder(service, "build", image.name)
         return bases
 
 
 def _pull(service: Service, image: str, root: Path) -> Tagged:
     refresh_period(service)  # reports an invalid policy
-    _warn_of_inactive_builder(service, "image", image)
+    _check_inactive_builder(service, "image", image)
     if service.spec.pull_policy == "never" and not image.startswith(LOCAL_TRANSPORTS):
         problem = f"{image} is pulled all the same, unless your Docker engine or the cache has it"
-        service.warn(("pull_policy",), f"{problem}; to rule that out, write `image: docker-archive:FILE`")
+        remedy = "to rule that out, write `image: docker-archive:FILE`, or else `pull_policy: missing`"
+        service.hazard(("pull_policy",), problem, remedy)
     reference = without_ignored_tag(f"docker://{image}")
     if image.startswith(LOCAL_TRANSPORTS):
         transport, _, path = image.partition(":")

@@ -17,6 +17,7 @@ class Treatment(enum.Enum):
     CLUSTER_ONLY = enum.auto()  # supported, but `manor up` does not enforce it and says so
     HARMLESS = enum.auto()  # ignored silently
     WARNED = enum.auto()
+    HAZARD = enum.auto()  # ignored, which can hurt, so a deployment stops
     REFUSED = enum.auto()
 
 
@@ -58,7 +59,8 @@ _SUPPORTED: Final = {
     ),
     "healthcheck": "readiness and liveness, with Docker's timing; see [Readiness](#readiness)",
     "depends_on": (
-        "order of the first start; `service_healthy` also holds after a reboot. A service awaited with "
+        "order of the first start; `service_healthy` also holds after a reboot. With `restart: true`, the service is "
+        "replaced after each update or restart of its dependency. A service awaited with "
         "`service_completed_successfully` runs once per deployment, before anything is replaced."
     ),
     "ports": (
@@ -105,26 +107,28 @@ _HARMLESS: Final = {
 _WARNED: Final = {
     "labels annotations label_file deploy.labels build.labels": "manor reads only Traefik's labels, for routes",
     "build.cache_from build.cache_to": "vagga has its own build cache",
-    "build.no_cache_filter": "write `no_cache: true`, or change an `ARG` of that stage",
-    "build.extra_hosts": "pass the address in `build.args`",
     "build.shm_size build.ulimits build.privileged build.entitlements": (
         "if the build needs it, build the image with Docker and name it in `image`"
     ),
     "stdin_open tty": (
         "a service has no terminal, so a shell needs `command: sleep infinity`, and Python `PYTHONUNBUFFERED=1`"
     ),
-    "logging.driver": "logs stay on the nodes, in /var/log/lithos; forward them from there",
     "device_cgroup_rules": "containers get no devices",
     "build.tags build.provenance build.sbom": "images are not pushed to a registry",
     "build.platforms": "images are built for the nodes' architecture",
-    "build.network": "Docker builds in its default network, and `--builder buildah` in this machine's",
     "deploy.rollback_config deploy.update_config.max_failure_ratio": "a failed update rolls back all services",
-    "security_opt": "the sandbox's seccomp filter applies, and no AppArmor or SELinux profile",
     "cpuset cpu_count cpu_percent cpu_rt_period cpu_rt_runtime": "use `cpus`",
     "blkio_config cgroup_parent storage_opt userns_mode": "the project's sandbox decides this",
     "deploy.endpoint_mode": "a name is one address that is load-balanced",
     "memswap_limit mem_swappiness oom_score_adj oom_kill_disable": "only `mem_limit` applies",
     "domainname dns_opt mac_address": "services are addressed by their names",
+}
+_HAZARDS: Final = {
+    "security_opt": "remove the profile to run with only the sandbox's seccomp filter, and no AppArmor or SELinux",
+    "logging.driver": "remove it to keep the logs on the nodes, in /var/log/lithos, and forward them from there",
+    "build.no_cache_filter": "write `no_cache: true` instead, or remove it and change an `ARG` of that stage",
+    "build.extra_hosts": "pass the address in `build.args` instead",
+    "build.network": "remove it to build in the builder's own network, which reaches the internet",
 }
 _REFUSED: Final = {
     "privileged pid ipc uts cgroup": "a deployment cannot leave its sandbox, so remove it",
@@ -139,6 +143,7 @@ ROWS: Final = (
     *_rows(Treatment.CLUSTER_ONLY, _CLUSTER_ONLY),
     *_rows(Treatment.HARMLESS, _HARMLESS),
     *_rows(Treatment.WARNED, _WARNED),
+    *_rows(Treatment.HAZARD, _HAZARDS),
     *_rows(Treatment.REFUSED, _REFUSED),
 )
 KEYS: Final = {key: row for row in ROWS for key in row.keys.split()}

@@ -14,6 +14,7 @@ from manor.compose.networks import is_internal
 from manor.compose.parser.short_syntax import parse_port_range
 from manor.compose.routes import long_routes
 from manor.compose.service import KeyPath, Service, Target
+from manor.compose.spec import Port
 from manor.model.allowances import Allowances
 from manor.model.ingress.route_options import DOMAIN_PATTERN, DeclaredRoute
 from manor.model.ingress.routes import (
@@ -29,6 +30,9 @@ from manor.model.ingress.routes import (
 DATABASE_PORTS: Final = (1433, 3306, 5432, 5672, 6379, 9200, 11211, 27017)
 HTTP_PORTS: Final = (80, 3000, 5000, 8000, 8080)
 PORTS_MAX: Final = 256
+
+_ADDRESS_OPTIONS: Final = ("ipv4_address", "ipv6_address", "link_local_ips")
+_HARMLESS_DRIVER_OPTIONS: Final = frozenset({"com.docker.network.driver.mtu", "com.docker.network.bridge.name"})
 
 
 def listening_ports(service: Service) -> list[str]:
@@ -50,16 +54,27 @@ def routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
                 service.error(path, f"cannot tell which port serves `{route.domain}`; add `port`")
             by_key[path] = route = msgspec.structs.replace(route, port=candidates[0])
         if route.sticky and is_on_host_network(service):
-            service.warn(path, "`sticky` is ignored with `network_mode: host`; remove one of the two")
+            service.hazard(path, "`sticky` is ignored with `network_mode: host`", "remove one of the two")
             by_key[path] = route = msgspec.structs.replace(route, sticky=False)
         if route.sticky_cookie and (objection := route.sticky_cookie.browser_objection(route.domain)):
-            service.warn((*path, "sticky"), f"browsers discard the sticky cookie, because {objection}")
+            cause, _, remedy = objection.rpartition("; ")
+            service.hazard((*path, "sticky"), f"browsers discard the sticky cookie, because {cause}", remedy)
         for index, port in enumerate(service.spec.ports if route.is_protected else ()):
-            if port.target == route.port and not port.host_ip and port.published not in ("", "0", "80", "443"):
-                mapping = f"{port.published}:{port.target}"
-                remedy = f"write `127.0.0.1:{mapping}`, or `0.0.0.0:{mapping}` to leave it open to everyone"
-                service.hazard(("ports", index), f"this port bypasses the protection of `{route.domain}`", remedy)
+            if port.target == route.port and _is_public_by_default(service, port):
+                cause = f"this port bypasses the protection of `{route.domain}`"
+                service.hazard(("ports", index), cause, f"remove it, or {_advise_address(port)}")
     return by_key | {path: DeclaredRoute(domain=host) for path, host in domains_on_image_port(service).items()}
+
+
+def _is_public_by_default(service: Service, port: Port) -> bool:
+    """Return whether the ingress opens a port to other machines, although the file names no address for it."""
+    is_closed = port.published in ("", "0") or is_internal(service) or is_on_host_network(service)
+    return not (port.host_ip or is_closed or (port.published in ("80", "443") and service.has_domains))
+
+
+def _advise_address(port: Port) -> str:
+    mapping = f"{port.published}:{port.target}/{port.protocol}".removesuffix("/tcp")
+    return f"write `127.0.0.1:{mapping}` for the nodes only, or `0.0.0.0:{mapping}` for everyone"
 
 
 def domains_on_image_port(service: Service) -> dict[KeyPath, str]:
@@ -135,9 +150,10 @@ def _published_ports(service: Service) -> dict[KeyPath, str]:
         if address not in ("0.0.0.0", "::", "127.0.0.1", "::1"):
             service.error(path, f"ports open on every node, which cannot all bind {address}; leave the address out")
         prefix = "127.0.0.1:" if address in ("127.0.0.1", "::1") else ""
-        if target in DATABASE_PORTS and not prefix:
+        if target in DATABASE_PORTS and _is_public_by_default(service, port):
             remedy = f"remove it, since services reach `{service.name}:{target}` without it"
-            service.warn(path, f"port {published} is open to everyone who can reach your machines; {remedy}")
+            cause = f"port {published} is open to everyone who can reach your machines"
+            service.hazard(path, cause, f"{remedy}, or {_advise_address(port)}")
         if published in ("80", "443") and service.has_domains:
             remedy = f"write `expose: [{target}]` instead"
             service.warn(path, f"port {published} serves this service under its `domains` only; {remedy}")
@@ -164,7 +180,9 @@ def check_routes(services: Iterable[Service], target: Target) -> None:
                     route = parse(text, f"{service.project.name}/{service.name}")
                     first, _, _ = sources.setdefault((service.name, str(route)), (route, service, path))
                     if first.target != route.target:
-                        service.warn(path, f"{route} already leads to {first.target}, so this is ignored; remove it")
+                        service.hazard(
+                            path, f"{route} already leads to {first.target}, so this is ignored", "remove it"
+                        )
         for path, declared in routes(service).items():
             route = long_route(f"{service.project.name}/{service.name}", declared)
             if (service.name, str(route)) in sources:
@@ -209,24 +227,33 @@ def shared_networks(service: Service) -> list[str]:
     declared = project.data["networks"]
     for key, attachment in service.data.get("networks", {}).items():
         for option in (attachment or {}).keys() - {"aliases"}:
-            service.warn(("networks", key, option), f"`{option}` is ignored; reach the service by its name")
+            path = ("networks", key, option)
+            if option in _ADDRESS_OPTIONS:
+                service.hazard(path, f"`{option}` is ignored", "remove it, and reach the service by its name")
+            else:
+                service.warn(path, f"`{option}` is ignored; a container has one interface")
         network = declared.get(key, {})
         if network.get("external"):
             name = network["name"]
             shared.append(name)
             service.require_allowance(("networks", key), f"the shared network `{name}`", Allowances(networks=(name,)))
-            _warn_of_dotted_aliases(service, key)
+            _check_dotted_aliases(service, key)
         for option in network.keys() - {"name", "external", "attachable", "internal"}:
             is_set = not network[option] if option == "enable_ipv4" else network[option]
-            if is_set and network[option] not in ("bridge", "overlay") and not option.startswith("x-"):
-                warning = f"`{option}` is ignored; manor assigns the IPv4 addresses, so use the services' names"
-                service.diagnostics.warn(project.at("networks", key, option), warning)
+            if not is_set or network[option] in ("bridge", "overlay") or option.startswith("x-"):
+                continue
+            at, cause = project.at("networks", key, option), f"`{option}` is ignored"
+            if option == "driver" or (option == "driver_opts" and network[option].keys() - _HARMLESS_DRIVER_OPTIONS):
+                remedy = "remove it, and say who may connect with `ports`, `internal` and separate networks"
+                service.diagnostics.hazard(at, cause, remedy)
+            else:
+                service.diagnostics.warn(at, f"{cause}; manor assigns the IPv4 addresses, so use the services' names")
     return shared
 
 
-def _warn_of_dotted_aliases(service: Service, network: str) -> None:
+def _check_dotted_aliases(service: Service, network: str) -> None:
     for alias in service.spec.networks[network].aliases:
         if "." in alias:
             problem = f"other projects cannot resolve `{alias}`, since a name with a dot could hide a public one"
             remedy = f"use an alias without a dot, or `{service.name}.{service.project.name}`"
-            service.warn(("networks", network, "aliases"), f"{problem}; {remedy}")
+            service.hazard(("networks", network, "aliases"), problem, remedy)

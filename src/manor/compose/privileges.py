@@ -47,8 +47,12 @@ def _added_capabilities(service: Service) -> list[str]:
     One without an effect needs no allowance, and is left out unless the sandbox has it anyway.
     """
     names = _names(service.spec.cap_add)
-    for text in filter(None, map(explain_no_effect, dict.fromkeys(names))):
-        service.warn(("cap_add",), text)
+    for name in dict.fromkeys(names):
+        if name == "NET_ADMIN":
+            # A service may go on without its firewall or VPN. The lack of another capability only makes it fail.
+            service.hazard(("cap_add",), str(explain_no_effect(name)), "if the service works without it, remove it")
+        elif text := explain_no_effect(name):
+            service.warn(("cap_add",), text)
     if "ALL" in names:
         extras = sorted(USEFUL_EXTRAS)
         service.warn(("cap_add",), f"ALL adds only {' and '.join(extras)}, as the others have no effect; name those")

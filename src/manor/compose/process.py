@@ -121,7 +121,7 @@ def _check_process(service: Service) -> None:
     if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):  # it is an alias too
         service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
     if spec.stop_signal and find_signal(spec.stop_signal, ALL_STOP_SIGNALS) is None:
-        service.warn(("stop_signal",), f"SIGTERM is sent instead; write one of {', '.join(ALL_STOP_SIGNALS)}")
+        service.hazard(("stop_signal",), "SIGTERM is sent instead", f"write one of {', '.join(ALL_STOP_SIGNALS)}")
     for key, names in (("user", (spec.user or "").split(":")), ("group_add", spec.group_add)):
         if any(re.fullmatch("[0-9]{1,20}", name) and int(name) >= OWN_IDS_COUNT for name in names):
             service.error((key,), f"a container has no such id; write one below {OWN_IDS_COUNT}")

@@ -8,7 +8,7 @@ from typing import Any, Final
 from manor.compose.extension import ServiceExtension, keys_of
 from manor.compose.keys import KEYS, Treatment, keys_treated
 from manor.compose.network_mode import check_network_mode
-from manor.compose.parser.model import Located
+from manor.compose.parser.interpolation import PASSWORD_NAME
 from manor.compose.parser.readers import suggest
 from manor.compose.privileges import NO_NEW_PRIVILEGES
 from manor.compose.service import KeyPath, Service
@@ -17,6 +17,7 @@ from manor.delivery.project_section import DATA, FILES
 SUPPORTED: Final = frozenset(keys_treated(Treatment.SUPPORTED, Treatment.CLUSTER_ONLY))
 HARMLESS: Final = frozenset(keys_treated(Treatment.HARMLESS))
 WARNED: Final = keys_treated(Treatment.WARNED)
+HAZARDS: Final = keys_treated(Treatment.HAZARD)
 REMEDIES: Final = keys_treated(Treatment.REFUSED)
 EXTENSIONS: Final = keys_of(ServiceExtension)
 
@@ -26,10 +27,10 @@ _ALREADY_SO: Final = {
     "runtime": ("runc", "crun"),
     "isolation": ("default",),
     "deploy.endpoint_mode": ("vip",),
-    "logging.driver": ("json-file", "local"),
+    "logging.driver": ("json-file", "local", "journald"),
     "build.network": ("default",),
 }
-_HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=].*|apparmor[:=]unconfined")
+_HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=]disable|apparmor[:=]unconfined")
 _SECTIONS: Final = {
     key.rsplit(".", depth)[0] for key in KEYS.keys() - HARMLESS for depth in range(1, key.count(".") + 1)
 }
@@ -53,10 +54,23 @@ def check_keys(service: Service, section: KeyPath = ()) -> None:
         elif name == "labels" and (hosts := re.findall(r"Host\(`([^`]+)`", " ".join(value.values()))):
             domains = ", ".join(dict.fromkeys(hosts))
             service.warn(path, f"Traefik's labels have no effect; write `x-manor: {{ domains: [{domains}] }}`")
+        elif remark := _explain_harmless_value(key, value):
+            service.warn(path, f"`{key}` is ignored; {remark}")
+        elif key in HAZARDS:
+            service.hazard(path, f"`{key}` is ignored", HAZARDS[key])
         elif key in WARNED:
             service.warn(path, f"`{key}` is ignored; {WARNED[key]}")
         else:
             service.error(path, f"`{key}` is not supported; {REMEDIES.get(key, 'remove it')}")
+
+
+def _explain_harmless_value(key: str, value: Any) -> str | None:
+    """Explain a value that only lifts a restriction. If the service needs that, it fails visibly."""
+    if key == "security_opt" and all(option.endswith("unconfined") or _is_default(key, [option]) for option in value):
+        return "the sandbox's seccomp filter and masked paths apply"
+    if key == "build.network" and value == "host":
+        return "Docker builds in its default network, and `--builder buildah` in this machine's"
+    return None
 
 
 def _is_default(key: str, value: Any) -> bool:
@@ -85,14 +99,8 @@ def check_usage(service: Service) -> None:
             remedy = "mount a directory that has no other file system below it"
             service.warn(("volumes", index, "bind", "recursive"), f"`recursive` is ignored; {remedy}")
     for name, value in service.spec.variables.items():
-        if re.search("(PASSWORD|PASSWD|SECRET|SECRET_KEY)$", name) and getattr(value, "literal", False) and value[3:]:
+        if PASSWORD_NAME.search(name) and getattr(value, "literal", False) and value[3:]:
             remedy = service.project.advise_setting(name)
             service.warn(("environment", name), f"a password is in this file; write `${{{name}}}` and {remedy}")
-    for name, dependency in service.data.get("depends_on", {}).items():
-        is_written = any(key == "restart" and isinstance(key, Located) for key in dependency)  # `links` implies it
-        if is_written and dependency["restart"]:
-            problem = f"`{service.name}` keeps running when `{name}` is updated"
-            remedy = f"if it does not reconnect, run `manor restart {service.project.name}/{service.name}`"
-            service.warn(("depends_on", name, "restart"), f"{problem}; {remedy}")
     if re.search("certbot|acme-companion", service.spec.image):
         service.warn(("image",), "manor can obtain certificates itself; write `x-manor: { domains: [example.com] }`")

@@ -45,6 +45,8 @@ class Review(Struct):
                 case Severity.HAZARD:
                     self.unconfirmed.append(finding)
                 case Severity.ERROR | Severity.CRITICAL:
+                    # A hazard may be the error's cause.
+                    self.show_hazards()
                     raise DeployFailed(str(finding)) from None
 
     def show_hazards(self) -> int:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from manor.compose.parser.config_json import format_config
 from manor.compose.parser.dotenv import parse_env
 from manor.compose.parser.interpolation import interpolate
-from manor.compose.parser.loader import Selection, load_project
+from manor.compose.parser.loader import OVERRIDE_NAMES, Selection, load_project
 from manor.compose.parser.model import Diagnostics
 from manor.config import expansion
 from manor.config.errors import ConfigError
@@ -31,6 +31,7 @@ def load(tmp_path, monkeypatch):
         project = load_project(tmp_path, environment or {}, Selection(**selection), diagnostics)
         diagnostics.raise_errors()
         load.warnings = [str(warning) for warning in diagnostics.warnings]
+        load.hazards = [str(hazard) for hazard in diagnostics.hazards]
         return project
 
     return load
@@ -115,7 +116,7 @@ def test_the_override_file_applies_only_locally(load):
     text = "services: {a: {image: x, dns: [a], tmpfs: /a, user: u, command: one}}"
     override = "services: {a: {dns: b, tmpfs: !override /b, user: !reset , command: two}}"
     assert load(text, {"compose.override.yaml": override}).data["services"]["a"]["user"] == "u"
-    assert load.warnings[0].startswith("compose.override.yaml:1:1: warning: not used")
+    assert load.hazards[0].startswith("hazard: compose.override.yaml:1:1: ")
     project = load(text, local=True)
     service = project.data["services"]["a"]
     assert [service.get(key) for key in ("dns", "tmpfs", "user", "command")] == [["a", "b"], ["/b"], None, ["two"]]
@@ -135,19 +136,32 @@ def test_commands_in_x_manor_keep_repeated_words_and_replace_earlier_ones(load, 
     assert data["volumes"]["v"]["x-manor"] == {"backup": {"command": words, "restore": words}}
 
 
-def test_the_warning_names_what_the_override_file_would_add_and_its_remedy_works(load):
-    text = "services: {a: {image: x}, b: {image: x}}"
-    load(text, {"compose.override.yaml": "services: {a: {user: u}, b: {ports: ['80:80'], user: u}}"})
-    (warning,) = load.warnings
-    assert "left out: b (ports, user), a (user);" in warning
-    project = load(text, {".env": warning.split("`")[1]})
-    assert (project.spec.services["b"].ports[0].published, load.warnings) == ("80", [])
+@pytest.mark.parametrize("name", OVERRIDE_NAMES)
+def test_the_override_file_is_a_hazard_until_the_user_chooses(load, name):
+    text = "services: {a: {image: x}, b: {image: x}}\n"
+    load(text, {name: "services: {a: {user: u}, b: {ports: ['80:80'], user: u}}"})
+    (hazard,) = load.hazards
+    assert "left out: b (ports, user), a (user);" in hazard
+    line = hazard.split("`")[1]
+    assert (load(text + line).spec.services["a"].user, load.hazards) == ("u", [])
+    assert not load(text + line.replace("true", "false")).spec.services["a"].user and not load.hazards
+    assert load(text + line.replace("true", "false"), local=True).spec.services["a"].user == "u"
+    assert not load(text + line, files=["compose.yaml"]).spec.services["a"].user and not load.hazards
+    assert not load(text, environment={"COMPOSE_FILE": "compose.yaml"}).spec.services["a"].user and not load.hazards
+
+
+def test_a_wanted_override_file_must_exist(load):
+    load("services: {a: {image: x}}\nx-manor: {override: true}")
+    (hazard,) = load.hazards
+    assert "there is no compose.override.yaml" in hazard
+    with pytest.raises(ConfigError, match=r"compose.yaml:2:21: `maybe` is not a boolean"):
+        load("services: {a: {image: x}}\nx-manor: {override: maybe}")
 
 
 @pytest.mark.parametrize("override", ["", "services: [", "services: {a: 1}", "[a]"])
-def test_an_invalid_override_file_does_not_stop_a_deployment(load, override):
+def test_an_invalid_override_file_that_is_left_out_is_no_error(load, override):
     load("services: {a: {image: x}}", {"compose.override.yaml": override})
-    assert len(load.warnings) == 1 and "left out" not in load.warnings[0]
+    assert len(load.hazards) == 1
 
 
 def test_the_environment_wins_over_a_dotenv_saved_on_windows(load):
@@ -187,7 +201,7 @@ def repeated(line, times=300):
         ("services:\n" + repeated("  s#: {image: x, ports: [1-100]}"), "compose.yaml"),
         ("services:\n" + repeated("  s#: {image: x, env_file: uses.env}"), "uses.env"),
         ("services:\n" + repeated("  s#: {image: x, env_file: names.env}"), "names.env"),
-        ("include:\n" + repeated("  - {path: other.yaml, env_file: [uses.env], x-n: #}"), "uses.env"),
+        ("include:\n" + repeated("  - {path: other.yaml, env_file: [uses.env], x-n: #}"), "(uses.env|compose.yaml)"),
         ("name: $LARGE\nvolumes:\n" + repeated("  v#:"), "compose.yaml"),
         ("services:\n" + repeated("  s#: {build: ~/a}"), "compose.yaml"),
         ("services:\n" + repeated("  s#: {image: x, volumes: [~/a:/a]}"), "compose.yaml"),
@@ -260,7 +274,7 @@ def test_a_service_can_extend_an_empty_one(load):
         ("", "volumes: {v: {external: {HERE}}}", "put it directly in `volumes.v`"),
         ("", "x-unused: &unused {HERE}", "in `x-unused`;"),
         ("", "x-manor-defaults: &unused {update: {}}", "`x-manor-defaults` is ignored;"),
-        ("", "x-Manor: {update: {}}", "`x-Manor` is ignored; did you mean `x-manor`?"),
+        ("", "x-Manor: {update: {}}", "`x-Manor` is ignored; write `x-manor`"),
         ("", "volumes: {v: {x-mannor: {backup: false}}}", "`x-mannor` is ignored;"),
         ("x-manro: {schedule: daily}", "", "`x-manro` is ignored;"),
         ("x-manor.schedule: daily", "", "`x-manor.schedule` is ignored;"),
@@ -268,8 +282,8 @@ def test_a_service_can_extend_an_empty_one(load):
 )
 def test_a_stray_x_manor_is_reported_with_its_line(load, service, rest, warning):
     load(f"services:\n  a:\n    image: x\n    {service}\n{rest}".replace("HERE", "x-manor: {schedule: daily}"))
-    (found,) = load.warnings
-    assert found.startswith(f"compose.yaml:{5 if rest else 4}:") and warning in found
+    (found,) = load.hazards
+    assert found.startswith(f"hazard: compose.yaml:{5 if rest else 4}:") and warning in found
 
 
 def test_an_anchor_with_x_manor_counts_where_it_is_used(load):
@@ -284,14 +298,14 @@ services:
   manor: {image: x, x-manor: {<<: *common, routes: [{headers: {x-manor-id: a}}]}}
 """
     load(text)
-    assert load.warnings == []
+    assert load.hazards == []
     load(text + "  b: {image: x, deploy: *job}")
-    assert [warning.partition(";")[0] for warning in load.warnings] == [
-        "compose.yaml:2:14: warning: `x-manor` is ignored in `services.b.deploy`"
+    assert [warning.partition(";")[0] for warning in load.hazards] == [
+        "hazard: compose.yaml:2:14: `x-manor` is ignored in `services.b.deploy`"
     ]
 
 
 def test_the_top_level_x_manor_of_an_included_file_is_reported(load):
     load("include: [db.yaml]", {"db.yaml": "services: {db: {image: x, x-manor: {}}}\nx-manor: {data: [./db]}"})
-    (warning,) = load.warnings
-    assert warning.startswith("db.yaml:2:1: warning: the top-level `x-manor` of an included file is ignored")
+    (hazard,) = load.hazards
+    assert hazard.startswith("hazard: db.yaml:2:1: the top-level `x-manor` of an included file is ignored")

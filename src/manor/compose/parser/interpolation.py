@@ -11,6 +11,7 @@ from typing import Final, Protocol
 NESTING_MAX: Final = 32
 REMEDY_LENGTH_MAX: Final = 1000
 VALUE_LENGTH_MAX: Final = 1024 * 1024  # variables that refer to each other can double in size with every line
+PASSWORD_NAME: Final = re.compile("(PASSWORD|PASSWD|_PASS|SECRET|SECRET_KEY)$")
 
 _SET_IT: Final = "set it in .env or in the environment"
 _NAME: Final = "[A-Za-z_][A-Za-z0-9_]*"
@@ -42,10 +43,6 @@ def interpolate(
         ValueError: invalid syntax, or a required variable is missing.
     """
     return _Substitution(text, variables, on_unset, on_use, advise).between(0, len(text), _depth)
-
-
-def unset_warning(name: str, remedy: str = _SET_IT) -> str:
-    return f"the variable {name} is not set and is read as empty; {remedy}"
 
 
 @dataclass

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from manor.compose.parser import schema
 from manor.compose.parser.dotenv import read_env_file
+from manor.compose.parser.interpolation import PASSWORD_NAME
 from manor.compose.parser.merge import RESET, Override, merge
 from manor.compose.parser.model import (
     Data,
@@ -46,7 +47,7 @@ FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yml", "docke
 OVERRIDE_NAMES: Final = tuple(name.replace(".", ".override.") for name in FILE_NAMES)
 DOCUMENTS_MAX: Final = 500  # read for one project, counting each use by `include`
 NESTING_MAX: Final = 32  # of `include`, and of `extends`
-SUMMARY_SERVICES_MAX: Final = 4  # named in the warning about an unused file
+SUMMARY_SERVICES_MAX: Final = 4  # named in the hazard of an unused file
 
 _DIALECT: Final = Dialect(tool="Compose", merges=True)
 
@@ -64,7 +65,7 @@ class Selection(Struct, frozen=True, kw_only=True):
     env_files: Sequence[Path] = ()
     profiles: Sequence[str] = ()
     name: str | None = None
-    local: bool = False  # for development: apply compose.override.yaml
+    local: bool = False  # for development: apply compose.override.yaml, whatever `x-manor.override` says
     scheduled: bool = False  # keep services with `x-manor.schedule`, whatever their profiles
     file_source: FileSource = from_disk  # of env files and the files of `secrets`
 
@@ -94,10 +95,14 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
         separator = scope.variables.get("COMPOSE_PATH_SEPARATOR") or ":"
         files = [Path(os.path.normpath(cwd / file)) for file in named.split(separator)]
         scope = _with_dotenv(replace(scope, directory=files[0].parent), env_files)
-    files = files or _default_files(candidates, selection, diagnostics)
+    is_chosen = bool(files)
+    files = files or [_default_file(candidates, diagnostics)]
 
     loader = _Loader(diagnostics)
     documents = [node for file in files for node in loader.parse(file)]
+    if not is_chosen and (override := _override_file(files[0], documents, selection, scope)):
+        files.append(override)
+        documents += loader.parse(override)
     start = Position(shown_path(files[0]), 1, 1)
     name = scope.variables["COMPOSE_PROJECT_NAME"] = _project_name(selection.name, documents, scope, start)
     data = loader.merged(documents, scope, tuple(files))
@@ -111,6 +116,7 @@ def load_project(cwd: Path, environment: Mapping[str, str], selection: Selection
     project.data["services"] = UserMap((name, service) for name, service in services.items() if name not in disabled)
     unused = disabled - loader.bases
     scope.usage.references = {reference for reference in scope.usage.references if reference.service not in unused}
+    _report_unset(project, scope, unused)
     for service_name, service in project.data["services"].items():
         service_scope = loader.included_scopes.get(service_name, scope)
         for variable in variables_named(service, project.data):
@@ -130,36 +136,61 @@ def _is_enabled(service: Data, profiles: set[str], selection: Selection) -> bool
     return not service.get("profiles") or not profiles.isdisjoint(["*", *service["profiles"]])
 
 
-def _default_files(candidates: list[Path], selection: Selection, diagnostics: Diagnostics) -> list[Path]:
+def _report_unset(project: Project, scope: Scope, unused_services: Container[str]) -> None:
+    """Report the variables without a value or default. As in Docker they are empty, but a password must not be."""
+    has_all_variables = not project.wants_stored_env or scope.file_source is not from_disk
+    for name, at, service in scope.usage.unset:
+        cause, remedy = f"the variable {name} is not set and is read as empty", scope.advise_setting(name)
+        if PASSWORD_NAME.search(name) and has_all_variables and service not in unused_services:
+            scope.diagnostics.hazard(at, cause, f"{remedy}, or write `${{{name}:-}}` if it may be empty")
+        else:
+            scope.diagnostics.warn(at, f"{cause}; {remedy}")
+
+
+def _default_file(candidates: list[Path], diagnostics: Diagnostics) -> Path:
     if not candidates:
         raise NoComposeFile("compose.yaml not found in this directory or its parents; name the file with `-f`")
     main, *others = candidates
     for other in others:
         diagnostics.warn(Position(shown_path(other), 1, 1), f"not used, because {main.name} exists; choose with `-f`")
+    return main
+
+
+def _override_file(main: Path, documents: list[nodes.Node], selection: Selection, scope: Scope) -> Path | None:
+    """Return the override file if it is to be read. Only the user knows whether it is for production too."""
     override = next((path for path in map(main.with_name, OVERRIDE_NAMES) if path.is_file()), None)
-    if override and selection.local:
-        return [main, override]
-    if override:
-        settings = _summary(override)
-        left_out = f", so this is left out: {settings}" if settings else ""
-        remedy = f"to deploy it too, add `COMPOSE_FILE={main.name}:{override.name}` to .env"
-        warning = f"not used, because it is meant for development{left_out}; {remedy}"
-        diagnostics.warn(Position(shown_path(override), 1, 1), warning)
-    return [main]
+    if selection.local:
+        return override
+    extensions = filter(None, (_children(document).get("x-manor") for document in reversed(documents)))
+    choice = next(filter(None, (_children(extension).get("override") for extension in extensions)), None)
+    if choice is None:
+        if override:
+            settings = _summary(override)
+            cause = "Docker Compose reads this file, but it may be meant only for development"
+            remedy = f"add `x-manor: {{ override: true }}` to {main.name} to deploy it, or `false` to leave it out"
+            at = Position(shown_path(override), 1, 1)
+            scope.diagnostics.hazard(at, f"{cause}, so it is left out{settings and ': '}{settings}", remedy)
+        return None
+    if read(schema.BOOLEAN, choice, scope) is not True:
+        return None
+    if override is None:
+        remedy = "bring it back, or write `override: false`"
+        scope.diagnostics.hazard(choice.at, f"there is no {main.stem}.override{main.suffix} to deploy", remedy)
+    return override
+
+
+def _children(node: nodes.Node) -> dict[str, nodes.Node]:
+    return {key.text: value for key, value in node.entries} if isinstance(node, nodes.Mapping) else {}
 
 
 def _summary(file: Path) -> str:
     """Name the services of a file with their keys, those with `ports` first. Empty if the file is invalid."""
-
-    def children(node: nodes.Node) -> dict[str, nodes.Node]:
-        return {key.text: value for key, value in node.entries} if isinstance(node, nodes.Mapping) else {}
-
     try:
         documents = _Loader(Diagnostics()).parse(file)
     except ManorError:
         return ""
-    sections = (section for document in documents if (section := children(document).get("services")))
-    keys = {name: [*children(service)] for section in sections for name, service in children(section).items()}
+    sections = (section for document in documents if (section := _children(document).get("services")))
+    keys = {name: [*_children(service)] for section in sections for name, service in _children(section).items()}
     names = sorted(filter(keys.get, keys), key=lambda name: "ports" not in keys[name])
     shown = [f"{name} ({', '.join(keys[name])})" for name in names[:SUMMARY_SERVICES_MAX]]
     if len(names) > len(shown):
@@ -255,8 +286,8 @@ class _Loader:
         for problem in report.problems:
             self._diagnostics.error(problem.at, problem.text)
         for node in documents:
-            for at, warning in find_stray_extensions(node, is_included=is_included):
-                self._diagnostics.warn(at, warning)
+            for at, cause, remedy in find_stray_extensions(node, is_included=is_included):
+                self._diagnostics.hazard(at, cause, remedy)
         return [node for node in documents if not is_null(node)]
 
     def merged(self, documents: list[nodes.Node], scope: Scope, parents: tuple[Path, ...]) -> Data:

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
-from manor.compose.parser.interpolation import interpolate, unset_warning
+from manor.compose.parser.interpolation import interpolate
 from manor.compose.parser.merge import RESET, Override
 from manor.compose.parser.model import (
     Data,
@@ -106,7 +106,7 @@ def text(node: Node, scope: Scope) -> Located:
     value = interpolate(
         node.text,
         scope.variables,
-        lambda name: scope.diagnostics.warn(node.at, unset_warning(name, scope.advise_setting(name))),
+        lambda name: scope.usage.unset.append((name, node.at, scope.service)),
         on_use=partial(scope.record_use, at=node.at),
         advise=scope.advise_setting,
     )

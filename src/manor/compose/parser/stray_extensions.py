@@ -20,15 +20,15 @@ _WITH_OPTION: Final = re.compile(r"x[-_]manor[-_.].+")  # such as `x-manor.sched
 _Path: TypeAlias = tuple[str | int, ...]
 
 
-def find_stray_extensions(document: Node, *, is_included: bool = False) -> Iterator[tuple[Position, str]]:
-    """Yield a warning for each. Other extensions may hold anchors, which count where they are used."""
+def find_stray_extensions(document: Node, *, is_included: bool = False) -> Iterator[tuple[Position, str, str]]:
+    """Yield the position, cause and remedy of each. Anchors in other extensions count where they are used."""
     suspects = [entry for entry in _entries(document, ()) if _is_suspect(*entry, is_included=is_included)]
     used = set(_nodes_with_effect(document)) if suspects else set()
     for path, key, value in suspects:
         own_keys = [inner for inner, _ in value.entries] if isinstance(value, Mapping) else []
         is_template = _is_other_extension(key.text) or any(map(_is_other_extension, map(str, path)))
         if not is_template or used.isdisjoint([value, *own_keys]):
-            yield key.at, _warning(path, key.text)
+            yield key.at, *_describe(path, key.text)
 
 
 def _entries(node: Node, path: _Path) -> Iterator[tuple[_Path, Scalar, Node]]:
@@ -76,13 +76,16 @@ def _is_suspect(path: _Path, key: Scalar, value: Node, *, is_included: bool) -> 
     return SequenceMatcher(None, name, "manor").ratio() >= SIMILARITY_MIN
 
 
-def _warning(path: _Path, key: str) -> str:
+def _describe(path: _Path, key: str) -> tuple[str, str]:
     if key != EXTENSION:
-        return f"`{shortened(key)}` is ignored; did you mean `x-manor`?"
+        return (
+            f"`{shortened(key)}` is ignored",
+            "write `x-manor` with its keys below it, or choose a name that is less like it",
+        )
     if not path:
-        return "the top-level `x-manor` of an included file is ignored; move it to the project's own file"
+        return "the top-level `x-manor` of an included file is ignored", "move it to the project's own file"
     if path[0] == "services" and path[2:3] == ("volumes",):
-        return "`x-manor` is ignored on a mount; list its path in `files` or `data` of a top-level `x-manor`"
+        return "`x-manor` is ignored on a mount", "list its path in `files` or `data` of a top-level `x-manor`"
     if len(path) > 2 and _is_place_of_extension(path[:2]):
-        return f"`x-manor` is ignored in `{dotted(path)}`; put it directly in `{dotted(path[:2])}`"
-    return f"`x-manor` is ignored in `{dotted(path)}`; put it on a service, on a volume or at the top level"
+        return f"`x-manor` is ignored in `{dotted(path)}`", f"put it directly in `{dotted(path[:2])}`"
+    return f"`x-manor` is ignored in `{dotted(path)}`", "put it on a service, on a volume or at the top level"

@@ -38,6 +38,8 @@ class VariableUsage(msgspec.Struct):
     """Filled while a project is loaded."""
 
     references: set[Reference] = set()
+    # Each use of an unset variable that has no default, with its position and service.
+    unset: list[tuple[str, Position, str | None]] = []
     files: list[Path] = []  # `.env` or its replacements, as far as they were read
     services: list[ServiceFiles] = []
 

@@ -18,4 +18,4 @@ def check_secret_files(project: Project, release: BuiltRelease) -> Iterator[Find
         if service and service.build and (root := release.root_of(record.image)):
             indexes = [layer.parent / "files" for layer in shared_layers(root).values()]
             for line in check_built_image(project, service.build, indexes):
-                yield Finding(Severity.NOTICE, line, name)
+                yield Finding(Severity.WARNING, line, name)

@@ -81,7 +81,7 @@ def find_start_first_databases(
 
 
 def check_dumps(release: BuiltRelease) -> Iterator[Finding]:
-    """Yield a warning for each volume whose backup command cannot see all that is written to it."""
+    """Yield a hazard for each volume whose backup command cannot see all that is written to it."""
     services = release.spec.service_mounts
     for volume, backup in release.spec.declared("backups").items():
         mounts = [mount for service in services.values() for mount in service.by_path.values()]
@@ -89,7 +89,7 @@ def check_dumps(release: BuiltRelease) -> Iterator[Finding]:
         writers = [name for name, service in services.items() if service.may_write(volume)]
         if backup.get("command") and len(written) > 1 and len(writers) > 1:
             yield Finding(
-                Severity.WARNING,
+                Severity.HAZARD,
                 f"{' and '.join(writers)} write to different parts of the volume `{volume}`,"
                 " but its backup command runs in only one",
                 release.name,

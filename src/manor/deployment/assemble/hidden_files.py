@@ -1,4 +1,4 @@
-"""Warn of an image's own files that have the names of the configs which manor adds to it."""
+"""Find an image's own files that have the names of the configs which manor adds to it."""
 
 from __future__ import annotations
 
@@ -21,4 +21,4 @@ def find_hidden_files(release: BuiltRelease) -> Iterator[Finding]:
         }
         for path in filter(is_own.__getitem__, is_own):
             message = f"{name} cannot read its image's {path}, because manor keeps a file of its own there"
-            yield Finding(Severity.WARNING, message, release.name, "give the file another name in the Dockerfile")
+            yield Finding(Severity.HAZARD, message, release.name, "give the file another name in the Dockerfile")

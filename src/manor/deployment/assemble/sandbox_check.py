@@ -56,7 +56,9 @@ def check_default_sandbox(agent: Client | Connection, release: BuiltRelease) -> 
     errors = []
     for name, problem, line in sandbox_problems(release, sandbox.for_role(release.name)):
         text = line if release.compose is None else explain_finding(release.compose, name, problem)
-        if problem.warning:
+        if isinstance(problem, results.AnonymousVolume) and release.compose is None:
+            yield Finding(Severity.HAZARD, text, remedy="to discard it, write `!RootDir {}` there")
+        elif problem.warning:
             yield Finding(Severity.WARNING, text)
         else:
             errors.append(text)
