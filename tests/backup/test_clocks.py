@@ -35,7 +35,7 @@ def numbered(*hours, of=None, first=1):
 def restored(snapshots, now, volume=None, at=None):
     cluster = facts(snapshots, {DATA: volume or pin()}, now=(START + now) * HOUR)
     result = plan(cluster, at=None if at is None else (START + at) * HOUR)
-    return result.steps[0].snapshot, result.warnings
+    return result.steps[0].snapshot, [*result.warnings, *result.hazards]
 
 
 @pytest.mark.parametrize("now", [5, 2 * MONTH])
@@ -68,7 +68,7 @@ def test_the_only_backup_of_a_generation_is_misdated_if_it_precedes_that():
 
 
 @pytest.mark.parametrize("hours", [(-3, -2, -1), (10, 1, 2, 3)])
-def test_a_backup_that_may_be_later_than_its_date_gets_a_warning(hours):
+def test_a_backup_that_may_be_later_than_its_date_is_named(hours):
     created = pin("a", START)
     snapshot, [warning] = restored(numbered(*hours, of=created), 20, created, at=5)
     assert snapshot.sequence == len(hours) and "may be from after the requested time" in warning

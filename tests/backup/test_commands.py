@@ -17,7 +17,7 @@ from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations import backup_nodes
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_first import back_up_roles
+from manor.volume_operations.backup_first import back_up_roles, check_backups
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
@@ -29,15 +29,17 @@ pytestmark = [pytest.mark.system, pytest.mark.slow]
 def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(node, monkeypatch):  # noqa: F811
     keys = (KEY, "shop/cache", "blog/data")
     schedule = {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}, "blog": {"sandbox": "blog"}}}
+    schedule["state"] = {"_cluster": {"volumes": {key: {"host": "a", "ts": 1, "exists": True} for key in keys}}}
+    members = {}
+    agent = SimpleNamespace(get=lambda _, into: msgspec.convert(members, into))
     node.schedule_file.write_bytes(msgspec.json.encode({"data": schedule}))
     inventory = Inventory({key: VolumeInfo(key, "a") for key in keys}, {"a"})
     monkeypatch.setattr(VolumeAccess, "schedule", lambda _: Schedule(schedule))
-    monkeypatch.setattr(VolumeAccess, "pins", lambda _: dict.fromkeys(keys, SimpleNamespace(host="a", exists=True)))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: inventory)
     monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(node, request))
     host, lines = SimpleNamespace(login="a"), []
-    cluster = SimpleNamespace(file=SimpleNamespace(hosts=[host]), any_agent=lambda: None)
-    transfer = VolumeAccess(cluster, None, lines.append)
+    cluster = SimpleNamespace(file=SimpleNamespace(hosts=[host]), any_agent=lambda: agent)
+    transfer = VolumeAccess(cluster, agent, lines.append)
     options = SimpleNamespace(name="shop", project_name=None)
     context = SimpleNamespace(cluster=cluster, agent=None, options=options, note=print, report_error=lines.append)
 
@@ -60,8 +62,9 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
         back_up_roles(transfer, ["shop"])
 
     node.config_file.unlink()
-    inventory.volumes["logs/spool"] = VolumeInfo("logs/spool", copies=["a"], users=["logs/agent"])
-    assert lacking() == ["none of logs/spool", "none of blog/data"]
+    members["a"] = {"report": {"id": "", "hostname": "a", "at": 0, "sandboxes": {"shop": {"volumes": ["spool"]}}}}
+    assert next(_check_volumes(cluster)).message.startswith("shop/spool@a gets no backup")
+    assert "but shop/spool@a gets no backup" in next(check_backups(transfer, ["shop"])).message
     assert "`manor backup enable REPOSITORY`" in list(_check_volumes(cluster))[-1].remedy
 
 

@@ -85,7 +85,9 @@ def test_the_old_node_writes_again_only_once_the_volume_is_its_own(tmp_path):
         wait_for_old_node_to_write()
 
         # A command that is killed after the fence.
-        killed = "import manor.cli.data.volumes as v, manor.cli; v.run_load = lambda *_: exit(9); manor.cli.main()"
+        killed = (
+            "import manor.cli.data.volumes as v, manor.cli; v.run_load = lambda *_, **__: exit(9); manor.cli.main()"
+        )
         operator.run(f"python -c '{killed}' volumes load data saved --node {new} --yes", status=9)
         wait_until(is_refused, "a refused start", within_s=WITHIN_S, tolerate=NODE_ERRORS)
         rejoin()

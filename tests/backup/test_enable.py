@@ -11,12 +11,14 @@ from msgspec.structs import replace
 
 from manor.backup.config import BackupSettings
 from manor.backup.model import BackupFailed
-from manor.backup.protocol import Response
+from manor.backup.protocol import InitRepository, Response
 from manor.cli.data import backup_enable
 from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure
+from manor.model.views.protection import Coverage
 from manor.provision.remote import NodeTooOld, RemoteFailed
+from manor.volumes.pin import VolumePin
 
 
 @pytest.fixture
@@ -34,7 +36,8 @@ def enable(warnings, monkeypatch, tmp_path):
         "require_current_release": lambda survey: record,
         "install_restic": lambda *_: None,
         "call": lambda remote, request: Response(id=request.repository.location, is_continuous=True),
-        "_store": lambda context, survey, config: setattr(record, "backups", BackupSettings(config=config)),
+        "_store": lambda context, survey, config: setattr(record, "backups", BackupSettings(config=config)) or (),
+        "fetch_coverage": lambda _: Coverage(covered={}, left_out={}, missed={}),
     }.items():
         monkeypatch.setattr(backup_enable, name, stand_in)
     cluster = SimpleNamespace(directory=tmp_path, file=None, remote=str)
@@ -43,7 +46,11 @@ def enable(warnings, monkeypatch, tmp_path):
 
     def enable(*words):
         options = parser.parse_args(words)
-        backup_enable.enable(SimpleNamespace(options=options, cluster=cluster, display=None, warn=warnings.append))
+        backup_enable.enable(
+            SimpleNamespace(
+                options=options, cluster=cluster, display=None, agent=None, note=warnings.append, warn=warnings.append
+            )
+        )
         return record.backups.config.repository
 
     enable.record = record
@@ -78,11 +85,31 @@ def test_an_interruption_says_that_the_new_repository_is_unused_and_needs_its_ke
     assert "no backup goes there yet" in line and "--key-file" in line
 
 
-def test_a_vanished_repository_is_reported(enable, warnings, monkeypatch):
+@pytest.mark.parametrize("found", [BackupFailed("missing", "no repository"), Response(id="another")])
+def test_a_vanished_repository_is_replaced_only_with_consent(enable, warnings, monkeypatch, found):
     enable("/mnt/backups")
-    monkeypatch.setattr(backup_enable, "call", lambda *_: Response(id="another"))
+    call = mock.Mock(side_effect=[found, *[Response(id="another")] * 3])
+    monkeypatch.setattr(backup_enable, "call", call)
+    with pytest.raises(ManorError, match="accept it with --yes"):
+        enable("/mnt/backups")
+    assert warnings == ["hazard: the earlier backups are no longer at /mnt/backups; check that its disk is mounted"]
+    assert not any(isinstance(one.args[1], InitRepository) for one in call.call_args_list)
+    enable("/mnt/backups", "--yes")
+    assert enable.record.backups.config.repository_id == "another"
+
+
+def test_it_fails_and_names_what_gets_no_backup_but_only_names_what_is_excluded(enable, monkeypatch, capsys):
+    coverage = Coverage(covered={}, left_out={"shop/cache": "excluded"}, missed={})
+    monkeypatch.setattr(backup_enable, "fetch_coverage", lambda _: coverage)
     enable("/mnt/backups")
-    assert "earlier backups are no longer at /mnt/backups" in warnings[0]
+    assert "shop/cache: excluded\nevery other volume is backed up" in capsys.readouterr().out
+    coverage = replace(coverage, missed={"/uploads of shop/web": "it is anonymous"})
+    with pytest.raises(ManorError, match="not every volume is backed up: /uploads of shop/web gets no backup"):
+        enable("/mnt/backups")
+    coverage = Coverage(covered={"shop/data": VolumePin(host="away", ts=1)}, left_out={}, missed={})
+    monkeypatch.setattr(backup_enable, "_store", lambda *_: ["away"])
+    with pytest.raises(ManorError, match="shop/data gets no backup: away lacks the settings"):
+        enable("/mnt/backups")
 
 
 def test_the_key_file_may_hold_the_printed_lines(enable, monkeypatch, tmp_path):
@@ -114,7 +141,7 @@ def test_the_nodes_learn_that_the_repository_of_an_older_manor_is_gone(enable, m
     enable("/mnt/backups")
     enable.record.backups = BackupSettings(config=replace(enable.record.backups.config, repository_id=""))
     for is_new in (is_gone, False):  # a node may be down until after the second command
-        monkeypatch.setattr(backup_enable, "_open_or_create", lambda _, repository, new=is_new: (repository, new))
+        monkeypatch.setattr(backup_enable, "_open_or_create", lambda _, repository, __, new=is_new: (repository, new))
         enable("/mnt/backups")
         assert enable.record.backups.config.is_recreated == is_gone
 
@@ -145,11 +172,14 @@ def test_a_repository_on_the_disk_of_a_node_gets_a_warning(enable, warnings, mon
     ]
 
 
-def test_a_repository_that_cannot_be_written_is_enabled_with_a_warning(enable, warnings, monkeypatch, capsys):
+def test_a_repository_that_cannot_be_written_needs_consent(enable, warnings, monkeypatch, capsys):
     response = Response(id="a", is_continuous=True, unwritable=BackupFailure(cause="other", text="cap exceeded"))
     monkeypatch.setattr(backup_enable, "call", lambda *_: response)
-    assert enable("/srv/backups").location == "/srv/backups"
-    assert warnings == ["you can restore, but not back up yet: cap exceeded"]
+    with pytest.raises(ManorError, match="accept it with --yes"):
+        enable("/srv/backups")
+    assert warnings == ["hazard: you could restore, but not back up: cap exceeded"]
+    assert enable.record.backups.config is None
+    assert enable("/srv/backups", "--yes").location == "/srv/backups"
     assert "begin now" not in capsys.readouterr().out
 
 

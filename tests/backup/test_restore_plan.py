@@ -128,8 +128,8 @@ def test_a_project_is_restored_without_outdated_backups_and_names_what_it_leaves
         [taken(2, volume=CACHE), taken(9)], dict.fromkeys([DATA, CACHE, "shop/new"], pin()), excluded=[CACHE]
     )
     assert steps(cluster) == {DATA: ("a9", "a")}
-    left = [warning.partition(",")[0] for warning in plan(cluster).warnings]
-    assert left == ["shop/cache is no longer backed up", "shop/new has no backup"]
+    [warning], [hazard] = plan(cluster).warnings, plan(cluster).hazards
+    assert warning.startswith("shop/cache is no longer backed up") and hazard.startswith("shop/new has no backup")
     assert steps(cluster, CACHE) == {CACHE: ("a2", "a")}
     with pytest.raises(NoBackup):
         plan(cluster, at=HOUR)
@@ -189,9 +189,9 @@ def test_a_migration_does_not_miss_the_final_backup_of_the_old_cluster(rehearsed
         plan(facts(snapshots, {DATA: pin("b", 3)}))
     snapshots.append(taken(7, pin("b", 6), since=3 * HOUR, restored=True))
     assert steps(facts(snapshots, {DATA: pin("b", 6)}))[DATA][0] == "b7"
-    [warning] = plan(facts(snapshots, {DATA: pin("b", 6)})).warnings
-    assert "`--from-cluster old` uses that cluster's last one, of 1970-01-01T05:00:00Z" in warning
-    assert plan(facts(snapshots, {DATA: pin("b", 6)}, now=9000 * HOUR)).warnings == []
+    [hazard] = plan(facts(snapshots, {DATA: pin("b", 6)})).hazards
+    assert "`--from-cluster old` uses that cluster's last one, of 1970-01-01T05:00:00Z" in hazard
+    assert plan(facts(snapshots, {DATA: pin("b", 6)}, now=9000 * HOUR)).hazards == []
 
 
 @pytest.mark.parametrize("method", ["command", "paused"])
@@ -306,11 +306,11 @@ def test_a_shipped_directory_is_restored_where_its_service_runs():
     assert steps(cluster) == {DATA: ("a2", "b")}
 
 
-def test_a_time_between_two_backups_of_one_night_gets_a_warning():
+def test_a_time_between_two_backups_of_one_night_is_a_hazard():
     snapshots = [taken(2), taken(3, volume=CACHE), taken(26), taken(27, volume=CACHE)]
     cluster = facts(snapshots, {DATA: pin(), CACHE: pin()})
-    assert "`--at 1970-01-02T03:00:00Z` is closer" in plan(cluster, at=26 * HOUR).warnings[0]
-    assert plan(cluster, at=25 * HOUR).warnings == plan(cluster, at=27 * HOUR).warnings == []
+    assert "`--at 1970-01-02T03:00:00Z` is closer" in plan(cluster, at=26 * HOUR).hazards[0]
+    assert plan(cluster, at=25 * HOUR).hazards == plan(cluster, at=27 * HOUR).hazards == []
 
 
 POINT = RestorePoint(backup_ts=2 * HOUR, generation=5 * HOUR)

@@ -74,15 +74,15 @@ def test_a_time_inside_a_set_restores_all_of_it():
     cluster = facts([*a_set(2, "old"), *a_set(10, "new")], {DATA: pin(), MEDIA: pin()})
     for hour, ids in ((9, ["a3", "a2"]), (10, ["a11", "a10"])):
         result = plan(cluster, at=hour * HOUR)
-        assert ([step.snapshot.id for step in result.steps], result.warnings) == (ids, [])
+        assert ([step.snapshot.id for step in result.steps], result.hazards) == (ids, [])
 
 
 def test_a_restore_says_when_it_mixes_sets_and_how_to_get_a_whole_one():
     cluster = facts([*a_set(2, "old"), taken(10, set_id="alone")], {DATA: pin(), MEDIA: pin()})
-    [warning] = plan(cluster).warnings
-    assert "not taken together" in warning and "rows may name files that are missing" in warning
-    assert "`--at 1970-01-01T03:00:00Z`" in warning
-    assert plan(cluster, at=3 * HOUR).warnings == []
+    [hazard] = plan(cluster).hazards
+    assert "not taken together" in hazard and "rows may name files that are missing" in hazard
+    assert "`--at 1970-01-01T03:00:00Z`" in hazard
+    assert plan(cluster, at=3 * HOUR).hazards == []
 
 
 def test_a_set_stays_whole_while_any_of_its_volumes_keeps_it():

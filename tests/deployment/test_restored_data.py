@@ -86,7 +86,7 @@ def test_a_load_and_a_promotion_warn_before_they_ask(shop, monkeypatch, capsys, 
     evidence = SimpleNamespace(copy_of=lambda _: SimpleNamespace(written_ts=written_ts))
     monkeypatch.setattr(volumes, "gather_evidence", lambda *_: evidence)
     monkeypatch.setattr(volumes, "check_copy_exists", lambda *_, **__: [])
-    monkeypatch.setattr(volumes, "prepare_load", lambda *_: LoadPlan(volume=volume, node="node1", warning=""))
+    monkeypatch.setattr(volumes, "prepare_load", lambda *_: LoadPlan(volume=volume, node="node1"))
     monkeypatch.setattr(volumes, "find_volume", lambda *_: volume)
     monkeypatch.setattr(volumes, "fetch_inventory", lambda _: SimpleNamespace(live_nodes={"node2"}))
     monkeypatch.setattr(volumes, "confirm_and_fence", decline)
@@ -112,10 +112,10 @@ def test_the_release_of_a_backup_counts_only_in_its_own_project_and_cluster(into
 
 
 def test_undoing_a_restore_does_not_doubt_the_migrations(shop, monkeypatch, capsys):
-    plan = LoadPlan(volume=SimpleNamespace(name=DATA), node="node1", warning="", is_of_running_release=True)
+    plan = LoadPlan(volume=SimpleNamespace(name=DATA), node="node1", is_of_running_release=True)
     monkeypatch.setattr(volumes, "prepare_load", lambda *_: plan)
     monkeypatch.setattr(volumes, "confirm_and_fence", lambda *_, **__: None)
-    monkeypatch.setattr(volumes, "run_load", lambda *_: None)
+    monkeypatch.setattr(volumes, "run_load", lambda *_, **__: None)
     access = SimpleNamespace(schedule=lambda: shop.cluster.view().schedule, say=print, set_fences={})
     capsys.readouterr()
     volumes.Volumes(access).load(SimpleNamespace(name=DATA, file=None, node=None, yes=False))

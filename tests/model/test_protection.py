@@ -10,7 +10,7 @@ from manor.model.backup_status import NodeBackups, RepositoryInUse
 from manor.model.health import role_checks
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.model.views.protection import describe_disk_loss
+from manor.model.views.protection import backup_coverage, describe_disk_loss
 from manor.model.views.volumes import take_inventory
 from manor.model.volume_wait import VolumeWait
 from manor.volume_operations.premise_checks import check_copy_stale
@@ -49,7 +49,7 @@ def cluster_with(case, state_of_a):
 def doctor_says(monkeypatch, schedule, nodes):
     repository = RepositoryInUse(location="/backups", is_local=schedule.pins[KEY].is_repository_local)
     response = Response(id="cluster", status=NodeBackups(repository=repository))
-    monkeypatch.setattr(production.VolumeAccess, "schedule", lambda _: schedule)
+    monkeypatch.setattr(production, "fetch_coverage", lambda _: backup_coverage(schedule, nodes, (), lambda _: True))
     monkeypatch.setattr(production.BackupNodes, "inventory", lambda _: take_inventory(schedule, nodes))
     monkeypatch.setattr(production.BackupNodes, "call", lambda *_: response)
     return next(production._check_volumes(SimpleNamespace(any_agent=lambda: None))).message

@@ -22,6 +22,7 @@ PURE_MODULES = (
     *("manor.config.dialect", "manor.config.errors", "manor.config.units", "manor.config.loader.load"),
     *("manor.delivery.origin", "manor.delivery.project_section"),
     *(f"manor.volumes.{name}" for name in ("merge", "mounts", "operation", "pin", "policy", "replication", "status")),
+    "manor.volumes.node_copies",
     "manor.volumes.stores",
     "manor.volumes.unsaved",
 )

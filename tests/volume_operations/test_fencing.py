@@ -21,7 +21,6 @@ from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.findings import report_findings
 from manor.model.actions import ActionResult
-from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
@@ -113,24 +112,24 @@ def promote(nodes, hand_over, patch):
 
 
 def load(nodes, hand_over, patch):
-    patch(volumes, "prepare_load", lambda *_: LoadPlan(volume=VolumeInfo(KEY), node="new", warning=""))
+    patch(volumes, "prepare_load", lambda *_: LoadPlan(volume=VolumeInfo(KEY), node="new"))
     patch(volumes, "run_load", hand_over)
     volumes.Volumes(nodes).load(Namespace(name=KEY, file="", node="new", yes=True))
 
 
-def restore(nodes, hand_over, patch):
-    plan = SimpleNamespace(steps=[SimpleNamespace(volume=KEY, node="new")], warnings=[])
+def restore(nodes, hand_over, patch, hazards=(), yes=True):
+    plan = SimpleNamespace(steps=[SimpleNamespace(volume=KEY, node="new")], warnings=[], hazards=hazards)
     checked = SimpleNamespace(plan=plan, describe=list, require_space=list)
     restoration = SimpleNamespace(resume=lambda: None, plan=lambda: checked, run=hand_over)
     patch(backup_restore, "Restore", lambda **_: restoration)
     options = dict.fromkeys(
         ("project_name", "at", "snapshot", "from_cluster", "node", "stored", "before", "allow_empty", "dry_run")
     )
-    backup_restore.restore(SimpleNamespace(transfer=nodes), "shop", Namespace(**options, scope="lost", yes=True))
+    backup_restore.restore(SimpleNamespace(transfer=nodes), "shop", Namespace(**options, scope="lost", yes=yes))
 
 
 def forget(nodes, hand_over, patch, third="alive"):
-    cluster = view_of(view(old="dead", new="alive", third=third).nodes, Schedule(nodes.schedule()))
+    cluster = view_of(view(old="dead", new="alive", third=third).nodes, nodes.schedule())
     patch(Cluster, "any_agent", lambda _: None)
     patch(removal, "read_view", lambda _: cluster)
     patch(removal, "VolumeAccess", lambda *_: nodes)
@@ -153,6 +152,16 @@ def test_each_command_fences_the_old_node_first(tmp_path, monkeypatch, command):
         command(nodes, hand_over, monkeypatch.setattr)
     assert reached.value.args == (FENCED,)
     assert any("start again only if it rejoins" in line for line in nodes.said)
+
+
+def test_a_script_must_accept_the_hazards_of_a_restore(tmp_path, monkeypatch):
+    nodes = Nodes(tmp_path)
+    nodes.states["old"] = "alive"
+    with pytest.raises(ManorError, match="nothing was changed; settle the hazard above, or accept it with --yes"):
+        restore(nodes, pytest.fail, monkeypatch.setattr, ["writes are missing"], yes=False)
+    assert nodes.said == ["hazard: writes are missing"]
+    restore(nodes, lambda _: SimpleNamespace(steps=[]), monkeypatch.setattr, ["writes are missing"])
+    restore(nodes, lambda _: SimpleNamespace(steps=[]), monkeypatch.setattr, yes=False)
 
 
 def fail_after_fence(nodes, command, monkeypatch, meanwhile=lambda: None):
@@ -335,7 +344,7 @@ def test_a_node_that_is_gone_is_forgotten(tmp_path, monkeypatch, ssh, third):
 @pytest.mark.parametrize("abandons", [False, True])
 def test_removing_a_node_that_is_cut_off_names_a_way_that_forgetting_would_not_refuse(tmp_path, capsys, abandons):
     nodes = Nodes(tmp_path)
-    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, Schedule(nodes.schedule()))
+    cluster = view_of(view(old="dead", new="alive", third="alive").nodes, nodes.schedule())
     command = removal.NodeRemoval(SimpleNamespace(remote=lambda _: nodes.login), LinesDisplay(), True, abandons)
     with contextlib.nullcontext() if abandons else pytest.raises(ManorError, match="remove old --abandon-volumes`"):
         command._inspect_before_removal(SimpleNamespace(name="old"), cluster)

@@ -330,7 +330,7 @@ def test_what_a_restore_has_kept_is_not_called_the_wrong_source(tmp_path, kept, 
     (tmp_path / kept).mkdir(parents=True)
     (tmp_path / kept / "an upload").touch()
     plan = prepare_load(nodes, LoadRequest(name=KEY, source=Path(f"n1:{tmp_path / kept}")))
-    assert ("may be the wrong source" in plan.warning) == is_doubted
+    assert any("may be the wrong source" in hazard for hazard in plan.hazards) == is_doubted
 
 
 def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_path):
@@ -345,7 +345,7 @@ def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_p
     nodes.id = ids["first"]
     nodes.steps_left = 1  # only the query of the node
     with pytest.raises(ManorError, match="another command is replacing the content of site/data"):
-        run_load(nodes, LoadPlan(volume=VolumeInfo(KEY, "n1"), node="n1", warning=""))
+        run_load(nodes, LoadPlan(volume=VolumeInfo(KEY, "n1"), node="n1"))
 
     nodes.id = ids["second"]
     nodes.steps_left = float("inf")
@@ -414,8 +414,11 @@ def test_a_backup_command_that_fails_or_prints_nothing_is_not_saved(tmp_path, co
 @pytest.mark.parametrize(("statement", "is_copy"), [("CREATE TABLE t ();", True), ("SET row_security = off;", False)])
 def test_a_dump_without_tables_does_not_count_as_a_copy(tmp_path, statement, is_copy):
     dump = f"--\n-- PostgreSQL database dump\n{statement}\n-- PostgreSQL database dump complete"
-    said, actions = save_by_command(["echo", dump], tmp_path / "dump")
-    assert (bool(actions), "has no tables" in said) == (is_copy, not is_copy)
+    if is_copy:
+        assert save_by_command(["echo", dump], tmp_path / "dump")[1]
+    else:
+        with pytest.raises(ManorError, match="has no tables, so it is no copy"):
+            save_by_command(["echo", dump], tmp_path / "dump")
 
 
 @pytest.mark.parametrize(("staged", "shown"), [("", "nothing"), ("data/rows", "'data'"), ("rows", "")])

@@ -25,6 +25,7 @@ from manor.config.errors import ManorError
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.model.schedule_parts import Schedule
+from manor.model.views.protection import covered_volumes
 from manor.verwalter.backup_files import read_backup_status
 from manor.volumes.pin import State, VolumePin
 
@@ -35,15 +36,15 @@ _HOUR_MS: Final = 3_600_000
 
 def _own_pins(node: Node, schedule: Schedule) -> dict[str, VolumePin]:
     """Return this node's pins, without those that are locked for a move or a restore."""
-    pins = schedule.pins
+    pins = schedule.all_pins
     return {key: pin for key, pin in pins.items() if pin.host == node.name and pin.lock is None}
 
 
 def live_volumes(node: Node) -> list[str]:
     """Return the volumes that this node backs up. A stale copy is never among them."""
     schedule = node.schedule()
-    excluded = schedule.excluded_volumes
-    return [key for key, pin in _own_pins(node, schedule).items() if pin.state is State.PRESENT and key not in excluded]
+    covered = covered_volumes(schedule)
+    return [key for key, pin in _own_pins(node, schedule).items() if pin.state is State.PRESENT and key in covered]
 
 
 def load_deferred_dumps(node: Node) -> None:
@@ -79,7 +80,7 @@ def _gather_facts(node: Node) -> due.Facts:
         schedule=node.config().schedule,
         now=now_ms(),
         statuses=statuses,
-        pins=schedule.pins,
+        pins=schedule.all_pins,
         databases=sets.database_volumes(schedule) | {key for key, status in statuses.items() if status.has_database},
     )
 

@@ -139,7 +139,7 @@ def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, dir
     needed = Volume(target.path).size() + FREE_BYTES_MIN
     if shutil.disk_usage(directory).free < needed:
         raise ManorError(f"a drill needs {needed >> 20} MiB free in {directory}")
-    key = f"{target.sandbox}/{target.name}"
+    key = target.key
     scratch = directory / "drill"
     (scratch / "restored").mkdir(parents=True)
     without_cache = dataclasses.replace(node, directory=scratch)  # as after the loss of this node

@@ -36,7 +36,9 @@ def by_declared_command(target: Target, check: DumpCheck | None = None) -> Captu
         return None
     name = f"{target.sandbox}/{job.instance}"
     running = (record for record in inside.containers_using(target) if record.state == "running")
-    if (container := next((record for record in running if record.name == name), None)) is None:
+    # The schedule names one instance, but each node's own copy needs the instance on that node.
+    suitable = (one for one in running if one.name == name or (target.node and _daemon_of(target, one) in daemons[:1]))
+    if (container := next(suitable, None)) is None:
         raise BackupFailed("method", f"{name} is not running, so the backup command cannot; see `manor ps`")
     stream = partial(_dump, target, container, job.command, check=check)
     return Capture("command", _daemon_of(target, container), stream)
@@ -156,7 +158,7 @@ def _find_service(target: Target, preferred: Sequence[str]) -> Instance:
     services = isolated.services_writing(target)
     if not services:
         raise ServiceNotDeployed(
-            f"the backup of {target.sandbox}/{target.name} is a dump, which only its service can load;"
+            f"the backup of {target.key} is a dump, which only its service can load;"
             " run `manor deploy`, then repeat this command"
         )
     return next((one for name in preferred for one in services if one.name.process == name), services[0])

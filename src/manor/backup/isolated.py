@@ -10,7 +10,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -43,6 +43,7 @@ from manor.lithos.validation.machine_config import Alternate, read_configured
 from manor.lithos.validation.resolve import has_secrets, resolve_instance
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.secrets import sandbox_keys, secret_variables
+from manor.model.role_state import Setup
 
 HEALTHY_WITHIN_S: Final = 300.0
 STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
@@ -58,19 +59,24 @@ class Exited(Exception):
 
 def services_writing(target: Target) -> list[Instance]:
     """Return the daemons that write to the volume: the deployed ones, on any node, or else this node's."""
-    places = read_master_config(target.master)[1]
-    deployed = {
-        name: {"image": setup.image, "config": setup.config, "variables": setup.variables}
-        for name, setup in target.daemons().items()
-    }
-    for alternate in (Alternate(target.sandbox, "the schedule", msgspec.json.encode(deployed)), None):
-        sandbox = read_configured(places, alternate, only=target.sandbox).sandboxes.get(target.sandbox)
-        entries = sandbox.entries.values() if sandbox is not None else ()
-        instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
-        complete = (instance for instance in instances if not missing_layers(instance.image))
-        if found := [instance for instance in complete if _writes_to(instance, target.name)]:
+    for setups in (target.daemons(), None):
+        instances = resolve_daemons(target.master, target.sandbox, setups)
+        if found := [instance for instance in instances if _writes_to(instance, target.name)]:
             return found
     return []
+
+
+def resolve_daemons(master: Path, sandbox: str, setups: Mapping[str, Setup] | None) -> list[Instance]:
+    """Return an instance of each daemon whose image this node has: of these, or else of those that it runs."""
+    deployed = {
+        name: {"image": setup.image, "config": setup.config, "variables": setup.variables}
+        for name, setup in (setups or {}).items()
+    }
+    alternate = None if setups is None else Alternate(sandbox, "the schedule", msgspec.json.encode(deployed))
+    configured = read_configured(read_master_config(master)[1], alternate, only=sandbox).sandboxes.get(sandbox)
+    entries = configured.entries.values() if configured is not None else ()
+    instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
+    return [instance for instance in instances if not missing_layers(instance.image)]
 
 
 def _writes_to(instance: Instance, name: str) -> bool:

@@ -48,7 +48,7 @@ class DumpLoad:
         elif self._tools.client:
             dump_files.unpack(self.dump)
         else:
-            volume = f"{self.target.sandbox}/{self.target.name}"
+            volume = self.target.key
             remedy = "deploy the volume's `x-manor.backup` with a `restore` command that reads it"
             raise BackupFailed("method", f"manor knows no client for the dump of {volume}; {remedy}")
         self._tools.load(self)

@@ -22,7 +22,7 @@ from manor.model.backup_status import UNSAFE
 
 
 def is_excluded(target: Target) -> bool:
-    return f"{target.sandbox}/{target.name}" in target.schedule.excluded_volumes
+    return target.key in target.schedule.excluded_volumes
 
 
 def captures(target: Target, work: Path) -> Iterator[Capture]:

@@ -15,6 +15,7 @@ from manor.delivery.project_section import MountRecord
 from manor.model.backup_status import BackupFailure, FailureCause
 from manor.model.role_state import Setup
 from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, Schedule
+from manor.volumes.node_copies import copy_on
 from manor.volumes.pin import RestorePoint
 
 STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
@@ -199,6 +200,12 @@ class Target:
     path: Path
     schedule: Schedule
     master: Path
+    node: str = ""  # if it is this node's own copy; see `volumes/node_copies.py`
+
+    @property
+    def key(self) -> str:
+        key = f"{self.sandbox}/{self.name}"
+        return copy_on(key, self.node) if self.node else key
 
     def _roles(self) -> dict[str, RolePart]:
         return {name: role for name, role in self.schedule.roles.items() if role.sandbox == self.sandbox}

@@ -29,14 +29,16 @@ from manor.config.errors import ManorError
 from manor.kernel.files import locked_directory, write_whole
 from manor.kernel.locks import named_lock
 from manor.kernel.mounts import read_mounts
-from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, is_plain_name
+from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
 from manor.model.backup_status import BackupFailure, NodeBackups, RepositoryInUse, VolumeBackupStatus
+from manor.model.names import is_volume_key
 from manor.model.schedule_parts import Schedule
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
 from manor.trust.node_name import node_name
 from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
 from manor.volumes.disk.volume import Volume
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.pin import VolumePin
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 
@@ -97,23 +99,25 @@ class Node:
             return Schedule()
 
     def pin(self, key: str) -> VolumePin | None:
-        return self.schedule().pins.get(key)
+        return self.schedule().all_pins.get(key)
 
     def volume(self, key: str) -> Volume:
         return find_volume(self.master, key)
 
     def target(self, key: str) -> Target:
-        sandbox, _, name = key.partition("/")
-        return Target(sandbox, name, self.volume(key).path, self.schedule(), self.master)
+        return self._target_at(key, self.volume(key).path)
 
     def local_target(self, key: str) -> Target:
         """Return the directory on this node's disk, also of a replicated volume. Raises OutdatedCopy."""
-        sandbox, _, name = key.partition("/")
-        return Target(sandbox, name, find_current_local_volume(self.master, key).path, self.schedule(), self.master)
+        return self._target_at(key, find_current_local_volume(self.master, key).path)
+
+    def _target_at(self, key: str, path: Path) -> Target:
+        sandbox, _, name = shared_name(key).partition("/")
+        return Target(sandbox, name, path, self.schedule(), self.master, node_of_copy(key))
 
     def directory_of(self, key: str) -> Path:
         """Return a volume's private directory."""
-        if not all(map(is_plain_name, key.split("/"))):
+        if not is_volume_key(key):
             raise ManorError(f"invalid volume name `{key}`")
         directory = self._private() / "volumes" / key
         directory.mkdir(parents=True, exist_ok=True)

@@ -22,6 +22,7 @@ from manor.backup.repository_access import check_access
 from manor.backup.restic import BACKUP_TAG, backups_among
 from manor.backup.restore_points import POINT_TAG, points_among
 from manor.backup.stored_env import list_env_backups, read_env_backup
+from manor.backup.unnamed_data import find_unnamed_data
 from manor.config.errors import ManorError
 from manor.kernel.files import is_output_closed
 from manor.model.backup_status import UNSAFE
@@ -51,6 +52,8 @@ def perform(node: Node, request: BackupRequest) -> Response:
         case protocol.ReadStatus():
             cluster = node.config().cluster if node.config_file.exists() else ""
             return Response(id=cluster, status=read_backup_status(node.status_file))
+        case protocol.FindUnnamedData():
+            return Response(unnamed=list(find_unnamed_data(node)))
         case protocol.BackUp(key, set_id):
             return Response() if methods.is_excluded(node.target(key)) else _back_up(node, key, set_id)
         case protocol.Stage(key, snapshot, transfer):

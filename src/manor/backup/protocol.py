@@ -15,6 +15,7 @@ from manor.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPo
 from manor.features import Feature
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.model.stored_env import EnvBackup, ProjectEnv
+from manor.model.views.protection import UnnamedData
 from manor.volumes.space import Space
 
 
@@ -44,6 +45,10 @@ class ListStored(_Request, frozen=True, tag="list-stored"):
 
 class ReadStatus(_Request, frozen=True, tag="status"):
     """Return the results of this node's backups and drills."""
+
+
+class FindUnnamedData(_Request, frozen=True, tag="unnamed-data"):
+    """List where the deployed services keep data outside named volumes."""
 
 
 class BackUp(_OnVolume, frozen=True, tag="back-up"):
@@ -118,7 +123,7 @@ class ReadEnvBackup(_Request, frozen=True, tag="read-env"):
 BackupRequest = (
     InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Stage | MarkRestored | Drill
     | Measure | RemoveSnapshot | CheckUpload | CheckUsed | CatchUp | ReadNotes | TryLogins | FindLastChange
-    | ListEnvBackups | ReadEnvBackup
+    | ListEnvBackups | ReadEnvBackup | FindUnnamedData
 )  # fmt: skip
 
 
@@ -141,4 +146,5 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
     env_backups: list[EnvBackup] = []  # after `list-env`
     env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)  # after `read-env`
+    unnamed: list[UnnamedData] = []  # after `unnamed-data`
     status: NodeBackups = NodeBackups()

@@ -120,7 +120,7 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
     config = node.config() if node.config_file.exists() else None
     deployed = logins.deployed_logins(target, config.repository.key if config else "")
     is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
-    is_own = is_own_cluster and snapshot.volume == f"{target.sandbox}/{target.name}"
+    is_own = is_own_cluster and snapshot.volume == target.key
     sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
     dropped_slots = drop_slots(restored.data)
     notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from manor.backup.choice.facts import ClusterFacts, RestoreRequest
 from manor.backup.model import BackupSnapshot
+from manor.volumes.node_copies import node_of_copy
 
 
 def place_volumes(
@@ -21,11 +22,12 @@ def place_volumes(
     usable = live_nodes - set(facts.draining) or live_nodes
     nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
     nodes |= {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.pins[key].is_movable}
+    nodes |= {key: node_of_copy(key) for key in chosen if node_of_copy(key)}
     for key in chosen:  # a shipped directory goes where its service runs
         if hosts := facts.inventory.unwritten.get(key, set()) & live_nodes:
             nodes[key] = min(hosts)
     origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}
-    successors = {origins[key]: node for key, node in nodes.items() if key in origins}
+    successors = {origins[key]: node for key, node in nodes.items() if key in origins and not node_of_copy(key)}
     homeless = {key: facts.pins[key].host if key in facts.pins else origins[key] for key in chosen if key not in nodes}
     homes = Counter(facts.hosts_of(request.target_of(request.name).partition("/")[0]))
     restored_homes: Counter[str] = Counter()
@@ -48,5 +50,6 @@ def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
     """Return the node of a live volume that shares a service with `key`, or None."""
     volumes = facts.inventory.volumes
     services = set(volumes[key].users) if key in volumes else set()
-    siblings = (name for name, volume in volumes.items() if services & set(volume.users) and not volume.replicated)
+    fixed = (name for name, volume in volumes.items() if not (volume.replicated or node_of_copy(name)))
+    siblings = (name for name in fixed if services & set(volumes[name].users))
     return next((volumes[name].node for name in siblings if facts.condition(name) == "live"), None)

@@ -17,8 +17,10 @@ from manor.backup.choice.uncovered import UnsavedContent, describe_nearest_momen
 from manor.backup.history import THIS_CLUSTER, UnclearChoice, format_time
 from manor.backup.model import END_OF_TIME_MS, STORED, BackupSnapshot, is_future
 from manor.backup.mount_names import find_renames, rename_snapshots, require_same_layout
+from manor.backup.restorable_copies import require_own_directories, without_homeless_copies
 from manor.backup.restore_placement import place_volumes
 from manor.config.errors import ManorError
+from manor.volumes.node_copies import node_of_copy
 
 _WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
 
@@ -55,13 +57,13 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
     request, facts = _with_present_names(request, with_continuous_backups(request, facts))
     snapshots = _matching_snapshots(request, facts)
     sources = {snapshot.volume for snapshot in snapshots}
-    if request.snapshot is None:
+    if request.snapshot is None and not node_of_copy(request.name):
         project = request.name.partition("/")[0]
         targets = [key for key in facts.pins if is_selected(key, request.target_of(request.name))]
         sources |= {f"{project}/{key.partition('/')[2]}" for key in targets}
     plan = RestorePlan()
     chosen: dict[str, BackupSnapshot | None] = {}
-    for source in _in_scope(sorted(sources), request, facts, plan):
+    for source in _in_scope(without_homeless_copies(sources, request, facts, plan), request, facts, plan):
         backups = facts.backups_of(source, snapshots)
         snapshot = (
             backups.snapshots[0] if request.snapshot is not None else _choose(source, backups, request, facts, plan)
@@ -94,7 +96,8 @@ def plan_without_advice(request: RestoreRequest, facts: ClusterFacts) -> Restore
                 f"in {key}, a deployed PostgreSQL, MariaDB or MySQL service keeps its own password;"
                 f" all other database users get their passwords from {source}"
             )
-    plan.warnings += compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
+    require_own_directories(plan.steps)
+    plan.hazards += compare_volumes(list(filter(None, chosen.values())), snapshots, request, facts)
     return plan
 
 
@@ -182,6 +185,7 @@ def _choose(
         backups = replace(backups, snapshots=[snapshot for snapshot in backups.snapshots if snapshot.method == STORED])
     choice = choose(backups, request.at)
     plan.warnings += choice.warnings
+    plan.hazards += choice.hazards
     return choice.snapshot
 
 
@@ -202,7 +206,7 @@ def _starts_empty(
             "or start it empty with --allow-empty"
         )
     if not is_excluded:
-        plan.warnings.append(f"{lack}, and is left as it is")
+        plan.hazards.append(f"{lack}, and is left as it is; name the other volumes to restore only those")
     elif has_backups:
         plan.warnings.append(f"{source} is no longer backed up, and is left as it is; name it to restore it")
     return False

@@ -24,7 +24,7 @@ def scheduled_set(due_at: int) -> str:
 
 def database_volumes(schedule: Schedule) -> set[str]:
     """Return the backed-up volumes on which a node has seen a server run, or whose last backup has found a database."""
-    pins = schedule.pins
+    pins = schedule.all_pins
     found = {key for key, pin in pins.items() if pin.off_site is not None and pin.off_site.has_database}
     for name, role in schedule.roles.items():
         volumes = schedule.partial_state_of(name).databases
@@ -51,7 +51,7 @@ def complete_sets(
 
 
 def describe_mix(chosen: Sequence[BackupSnapshot]) -> str | None:
-    """Return a warning if scheduled or manual backups of different sets are restored together."""
+    """Return a hazard if scheduled or manual backups of different sets are restored together."""
     members = [snapshot for snapshot in chosen if not snapshot.is_continuous and snapshot.later_files is None]
     if len({snapshot.set_id for snapshot in members}) < 2:
         return None

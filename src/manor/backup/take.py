@@ -97,10 +97,10 @@ def _work_directory(node: Node, key: str, directory: Path, *, wait: bool) -> Ite
 
 def describe(node: Node, target: Target) -> BackupSnapshot:
     """Return what any snapshot of a volume records about it. Raises ManorError, OSError."""
-    key = f"{target.sandbox}/{target.name}"
+    key = target.key
     status = node.status(key)
     config = node.config()
-    pin = target.schedule.pins.get(key)
+    pin = target.schedule.all_pins.get(key)
     if pin is not None:
         require_current(target.path, pin.oldest_copy)
     if not target.path.exists():
@@ -237,7 +237,7 @@ def apply_retention(node: Node, key: str) -> bool:
     restic = node.restic()
     status = node.status(key)
     protected = tuple(filter(None, (status.snapshot, status.verified)))  # restic 0.14 reports abbreviated ids
-    unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, node.schedule().pins, config.keep)
+    unwanted = history.expired_in_sets(restic.snapshots(), key, config.cluster, node.schedule().all_pins, config.keep)
     expired = sorted(id for id in unwanted if not id.startswith(protected))
     if expired:
         restic.run_unlocking(["forget", *expired])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable, Sequence
 
 from manor.config.errors import ManorError
 from manor.config.prompt import is_confirmed
+from manor.findings import Finding, Severity, report_findings
 
 
 def confirm(
@@ -21,3 +23,11 @@ def confirm(
         print(effect, file=sys.stderr)
     if not is_confirmed(lambda question: print(question, end=" ", file=sys.stderr, flush=True), to_type=to_type):
         raise error("not confirmed; nothing was changed")
+
+
+def report_hazards(hazards: Sequence[str], say: Callable[[str], None]) -> str | None:
+    """Print hazards whose texts have their remedies, and return the `refusal` for `confirm` if there are any."""
+    remedy = "settle the hazard above, or accept it with --yes"
+    if len(hazards) > 1:
+        remedy = f"settle the {len(hazards)} hazards above, or accept them with --yes"
+    return report_findings((Finding(Severity.HAZARD, text, remedy=remedy) for text in hazards), say)

@@ -8,6 +8,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
+from manor.volumes.node_copies import shared_name
 from manor.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, RestorePoint
 
 LATE_AFTER_MS: Final = 6 * 3_600_000
@@ -144,6 +145,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
 
 def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0) -> BackupReport:
     """Summarise for the leader the backups of `volumes`, which are those that the node has now."""
+    volumes = {key for key in backups.volumes if shared_name(key) in volumes}
     newest = {
         key: OffSiteBackup(
             ts=status.last_good,

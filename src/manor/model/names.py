@@ -14,6 +14,11 @@ def is_plain_name(name: str) -> bool:
     return PLAIN_NAME.fullmatch(name) is not None
 
 
+def is_volume_key(key: str) -> bool:
+    """Return whether a text is `SANDBOX/NAME` or `SANDBOX/NAME@NODE`, and so is safe as a path."""
+    return re.fullmatch(rf"{PLAIN_NAME.pattern}/{PLAIN_NAME.pattern}(@[A-Za-z0-9_.-]{{1,190}})?", key) is not None
+
+
 def name_nodes(hosts: Iterable[str], singular: str = "", plural: str = "") -> str:
     """Return `a is`, `a and b are` or `30 nodes (a, b, c, ...) are`; the verb is optional."""
     *others, last = sorted(set(hosts))

@@ -25,6 +25,7 @@ from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.responses import NodeMode, RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
 from manor.model.schedule import COUNT_MAX, found_at
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.operation import Operation
 from manor.volumes.pin import VolumePin
 
@@ -309,6 +310,11 @@ class Schedule:
     @cached_property
     def pins(self) -> Mapping[str, VolumePin]:
         """The node and the state of each volume. Raises msgspec.ValidationError."""
+        return {key: pin for key, pin in self.all_pins.items() if not node_of_copy(key)}
+
+    @cached_property
+    def all_pins(self) -> Mapping[str, VolumePin]:
+        """The pins, and those of the copies that nodes have for themselves. Raises msgspec.ValidationError."""
         return msgspec.convert(found_at(self.document, "state", "_cluster", "volumes") or {}, dict[str, VolumePin])
 
     @property
@@ -330,7 +336,9 @@ class Schedule:
     def excluded_volumes(self) -> Set[str]:
         """The volumes that roles list in `no-backup`, or did while they mounted them."""
         excluded = {f"{role.sandbox}/{name}" for role in self.roles.values() for name in role.no_backup}
-        return excluded | {key for key, pin in self.pins_or_empty.items() if pin.no_backup}
+        with contextlib.suppress(msgspec.ValidationError):
+            excluded |= {key for key, pin in self.all_pins.items() if pin.no_backup or shared_name(key) in excluded}
+        return excluded
 
     # Traffic.
 

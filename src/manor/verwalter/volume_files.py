@@ -17,6 +17,7 @@ from manor.lithos import process_config as lithos
 from manor.volumes.attached import replicated_path
 from manor.volumes.disk.volume import Volume
 from manor.volumes.fence import remove_fence
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, require_current, require_disk
 from manor.volumes.request import FileOperation, VolumeRequest
 
@@ -55,7 +56,9 @@ def _remove_copy(volume: Volume, master: Path, key: str, *, wait: bool = True) -
 
 
 def _find_local_volume(master: Path, key: str) -> Volume:
-    sandbox, _, name = key.partition("/")
+    if (node := node_of_copy(key)) and read_own_volumes(own_volumes_file(master)).node not in ("", node):
+        raise ManorError(f"{key} is another node's copy")
+    sandbox, _, name = shared_name(key).partition("/")
     places = lithos.Places.of(lithos.read_master(master).value, master)
     config = lithos.sandbox_of(places, sandbox).value
     if config.volumes_dir is None or not lithos.is_plain_name(name):

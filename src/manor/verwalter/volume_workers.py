@@ -64,7 +64,7 @@ class VolumeWorkers:
         if (envelope := self._current_schedule()) is None:  # a worker must not act on one from before a reboot
             raise HttpProblem(503, "this node does not have the leader's schedule yet")
         schedule = decode_schedule(envelope)
-        return msgspec.to_builtins(view_operation(id, schedule.operations, schedule.pins))
+        return msgspec.to_builtins(view_operation(id, schedule.operations, schedule.all_pins))
 
     def _relay(self, request: Request) -> Response:
         try:

@@ -22,7 +22,7 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.kernel.files import write_whole
-from manor.lithos.process_config import is_plain_name
+from manor.model.names import is_volume_key
 from manor.model.wal_copies import CHUNK_BYTES, COPY_PATH, HEADER_FILE, RELAY_PATH, WalChunk
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -93,7 +93,7 @@ def _decode(body: bytes) -> WalChunk:
         chunk = msgspec.msgpack.decode(body, type=WalChunk)
     except msgspec.DecodeError as error:
         raise HttpProblem(400, str(error)) from error
-    if chunk.volume.count("/") != 1 or not all(map(is_plain_name, chunk.volume.split("/"))):
+    if not is_volume_key(chunk.volume):
         raise HttpProblem(400, "invalid volume name")
     return chunk
 

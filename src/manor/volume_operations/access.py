@@ -94,7 +94,7 @@ class VolumeAccess:
         return self._last_schedule
 
     def pins(self) -> Mapping[str, VolumePin]:
-        return self.schedule().pins
+        return self.schedule().all_pins
 
     def apply(self, action: VolumeAction) -> ActionResult:
         """Send an action with this command's id, so that its own locks admit it."""

@@ -7,15 +7,19 @@ from collections.abc import Iterable, Iterator
 from manor.backup.protocol import ReadStatus
 from manor.config.errors import ManorError
 from manor.findings import Finding, Severity
+from manor.model.views.protection import Coverage
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
+from manor.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
 
 
 def check_backups(transfer: VolumeAccess, roles: Iterable[str]) -> Iterator[Finding]:
-    """Yield an error if a volume's node takes no backups. Raises ManorError if it cannot be reached as root."""
-    excluded = transfer.schedule().excluded_volumes
-    for host in sorted({host for key, host in _volumes(transfer, roles).items() if key not in excluded}):
+    """Yield an error if a volume would get no backup. Raises ManorError if its node cannot be reached as root."""
+    coverage = _coverage_of(transfer, roles)
+    for line in describe_missed(coverage):
+        yield Finding(Severity.ERROR, f"--backup needs a backup of every volume, but {line}")
+    for host in sorted({pin.host for pin in coverage.covered.values() if pin.exists}):
         if not BackupNodes(transfer).call(host, ReadStatus()).id:
             yield Finding(
                 Severity.ERROR, f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`"
@@ -23,17 +27,20 @@ def check_backups(transfer: VolumeAccess, roles: Iterable[str]) -> Iterator[Find
 
 
 def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
-    """Back up the roles' volumes. Raises ManorError at the first backup that fails."""
-    for attempt in back_up_together(BackupNodes(transfer), _volumes(transfer, roles)):
+    """Back up the roles' existing volumes. Raises ManorError at the first backup that fails."""
+    coverage = _coverage_of(transfer, roles)
+    for line in describe_left_out(coverage):
+        transfer.say(line)
+    for attempt in back_up_together(
+        BackupNodes(transfer), [key for key, pin in coverage.covered.items() if pin.exists]
+    ):
         key = attempt.volume
         if attempt.error is not None:
             raise ManorError(f"nothing was deployed, because the backup of {key} failed: {attempt.error}")
         transfer.say(attempt.describe_success())
 
 
-def _volumes(transfer: VolumeAccess, roles: Iterable[str]) -> dict[str, str]:
-    """Return the roles' existing volumes, each with its node."""
+def _coverage_of(transfer: VolumeAccess, roles: Iterable[str]) -> Coverage:
     schedule = transfer.schedule()
     sandboxes = {schedule.role(role).sandbox for role in roles}
-    pins = sorted(transfer.pins().items())
-    return {key: pin.host for key, pin in pins if pin.exists and key.partition("/")[0] in sandboxes}
+    return fetch_coverage(BackupNodes(transfer), lambda key: key.partition("/")[0] in sandboxes)

@@ -21,6 +21,7 @@ from manor.features import Feature
 from manor.findings import warn
 from manor.http.agent_clock import cluster_time
 from manor.kernel.clock import STEP_MIN_MS
+from manor.model.backup_status import UNSAFE
 from manor.model.responses import NodeInfo, Status
 from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
@@ -84,9 +85,9 @@ def upload_latest_writes(
     nodes: Sequence[str],
     remote_of: Callable[[str], Remote],
     project: str = "",
-    say: Callable[[str], None] | None = None,
+    report: Callable[[str], None] = warn,
 ) -> list[str]:
-    """Have nodes complete the continuous backups of a project, or of all. A failure only warns.
+    """Have nodes complete the continuous backups of a project, or of all. A failure goes to `report`.
 
     Returns the volumes that are as in their last increment.
     """
@@ -97,7 +98,7 @@ def upload_latest_writes(
         except NodeTooOld:
             return []
         except ManorError as error:
-            warn(f"{node} may have later writes than the repository: {error}", say=say)
+            report(f"{node} may have later writes than the repository: {error}")
             return []
 
     return [key for current in in_parallel(upload_from, nodes) for key in current]
@@ -106,6 +107,14 @@ def upload_latest_writes(
 @dataclasses.dataclass(frozen=True, slots=True)
 class BackupNodes:
     transfer: VolumeAccess
+    # For a restore, this collects why there may be newer backups than the listed ones. Otherwise that is a warning.
+    unseen: list[str] | None = None
+
+    def _report_unseen(self, text: str) -> None:
+        if self.unseen is None:
+            self.transfer.warn(text)
+        else:
+            self.unseen.append(text)
 
     def inventory(self) -> Inventory:
         return take_inventory(self.transfer.schedule(), self.transfer.agent.get("/v1/nodes", dict[str, NodeInfo]))
@@ -127,14 +136,14 @@ class BackupNodes:
             try:
                 return self.call(node, protocol.ListStored()).snapshots
             except ManorError as error:
-                self.transfer.warn(f"the backups on {node} are left out: {error}")
+                self._report_unseen(f"the backups on {node} are left out: {error}")
                 return []
 
         inventory = self.inventory()
         volumes = [volume for key, volume in inventory.volumes.items() if is_selected(key, name)]
-        holders = {host for volume in volumes for backup in volume.backups for host in backup.hosts}
-        for node in sorted(holders - inventory.live_nodes):
-            self.transfer.warn(f"the backups on {node} are left out: it is dead")
+        holders = [backup.hosts for volume in volumes for backup in volume.backups]
+        for node in sorted({host for hosts in holders if inventory.live_nodes.isdisjoint(hosts) for host in hosts}):
+            self._report_unseen(f"the backups on {node} are left out: it is dead")
         found = (snapshot for node in sorted(inventory.live_nodes) for snapshot in list_on(node))
         return self._in_order_of_making([snapshot for snapshot in found if is_selected(snapshot.volume, name)])
 
@@ -171,7 +180,7 @@ class BackupNodes:
 
     def catch_up(self, project: str, nodes: Collection[str]) -> list[str]:
         """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
-        return upload_latest_writes(sorted(nodes), self.transfer.remote, project, self.transfer.say)
+        return upload_latest_writes(sorted(nodes), self.transfer.remote, project, self._report_unseen)
 
     def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space | None:
         """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
@@ -208,6 +217,8 @@ class BackupNodes:
         if (pin := self.transfer.pins().get(key)) is None:
             raise ManorError("it was deleted meanwhile")
         response = self.call(pin.host, protocol.BackUp(volume=key, set_id=set_id))
+        if any(snapshot.method == UNSAFE for snapshot in response.snapshots):
+            raise ManorError(response.doubt)
         if response.doubt:
             self.transfer.warn(f"{key}: {response.doubt}")
         return next(iter(response.snapshots), None)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -30,8 +31,7 @@ class LoadRequest:
 class LoadPlan:
     volume: VolumeInfo
     node: str
-    warning: str  # why the source may be the wrong one
-    needs_consent: bool = False  # the services probably would not find its data
+    hazards: Sequence[str] = ()  # why the source may be the wrong one, or inconsistent
     is_of_running_release: bool = False  # it undoes a restore or load, and no release has come since
 
 
@@ -45,27 +45,27 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     if node != volume.node:
         _check_other_node(access, volume, node)
     access.operations.require_participants([Step(volume=volume.name, target=node)])  # before a node is fenced
-    _check_live_source(access, volume, live_volume_at(request.source, inventory))
+    hazards = _check_live_source(volume, live_volume_at(request.source, inventory))
     stage(access, volume.name, node, request.source, is_replicated=volume.replicated)
-    doubt = check_upload(access, volume.name, node)
-    surprise = doubt
+    surprise = check_upload(access, volume.name, node)
     kept_at = replaced_at(request.source, volume.name)
-    if not doubt and kept_at is None:
+    if not surprise and kept_at is None:
         with contextlib.suppress(ManorError):  # an older node
             surprise = access.on_node(node, "staged-surprise", volume.name)
-    warning = f"{request.source} may be the wrong source: {surprise}" if surprise else ""
+    if surprise:
+        hazards.append(f"{request.source} may be the wrong source: {surprise}")
     is_current = kept_at is not None and has_run_since(access.schedule(), volume.name, kept_at)
-    return LoadPlan(
-        volume=volume, node=node, warning=warning, needs_consent=bool(doubt), is_of_running_release=is_current
-    )
+    return LoadPlan(volume=volume, node=node, hazards=hazards, is_of_running_release=is_current)
 
 
-def run_load(access: VolumeAccess, plan: LoadPlan) -> None:
-    """Swap the content in, and wait for the volume's services. Raises ManorError."""
+def run_load(access: VolumeAccess, plan: LoadPlan, *, is_confirmed: bool = False) -> None:
+    """Swap the content in, once the user has accepted the hazards, and wait for the services. Raises ManorError."""
     _require_own_upload(access, plan)
     activate(access, plan.volume.name, plan.node)
     verify_volume(access, plan.volume.name)
-    require_used(access, [Step(volume=plan.volume.name, target=plan.node)])
+    require_used(
+        access, [Step(volume=plan.volume.name, target=plan.node)], accepts_doubt=is_confirmed or bool(plan.hazards)
+    )
 
 
 def activate(access: VolumeAccess, key: str, node: str) -> None:
@@ -100,14 +100,14 @@ def _pin_if_unwritten(access: VolumeAccess, inventory: Inventory, request: LoadR
             inventory.volumes[key] = VolumeInfo(key, access.pin_shipped(key, node).host)
 
 
-def _check_live_source(access: VolumeAccess, volume: VolumeInfo, source: VolumeInfo | None) -> None:
-    """Refuse to load a volume from itself, which would only drop the writes during the copy. Warn of another."""
+def _check_live_source(volume: VolumeInfo, source: VolumeInfo | None) -> list[str]:
+    """Refuse to load a volume from itself, which would only drop the writes during the copy. Another is a hazard."""
     if source is None or not source.users:
-        return
+        return []
     if source.name == volume.name:
         raise ManorError(f"that directory is {volume.name} itself, so nothing was loaded; name a copy of it")
     services = ", ".join(source.users)
-    access.warn(f"this copy is consistent only if {services} is stopped", "`manor volumes save` sees to that")
+    return [f"this copy is consistent only if {services} is stopped; load a file from `manor volumes save` instead"]
 
 
 def _check_other_node(access: VolumeAccess, volume: VolumeInfo, node: str) -> None:

@@ -11,6 +11,7 @@ from manor.model.names import name_nodes
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo, take_inventory
 from manor.volume_operations.access import VolumeAccess
+from manor.volumes.node_copies import node_of_copy
 from manor.volumes.operation import Operation
 
 
@@ -50,6 +51,10 @@ def require_report(inventory: Inventory, node: str) -> None:
 
 
 def live_node(inventory: Inventory, volume: VolumeInfo) -> str:
+    if volume.node is None and (copies := inventory.node_copies(volume.name)):
+        raise ManorError(f"each node has its own {volume.name}; name one of {', '.join(one.name for one in copies)}")
+    if volume.node not in inventory.live_nodes and node_of_copy(volume.name):
+        raise ManorError(f"{volume.node} is dead; `manor backup restore {volume.name} --node NODE` uses its backup")
     if volume.node is None:
         raise ManorError(f"{volume.name} is not pinned to one node; it exists on {', '.join(volume.copies)}")
     if volume.node not in inventory.live_nodes and volume.replicated:

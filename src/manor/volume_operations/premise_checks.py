@@ -159,7 +159,7 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
         if volume.protection.full_backup_ts is None and volume.copies == [node]:
             yield Finding(Severity.ERROR, f"{lost}, and no full backup or other copy would be left", remedy=remedy)
         else:
-            yield Finding(Severity.WARNING, f"{lost}, and only a backup or other copy would be left")
+            yield Finding(Severity.HAZARD, f"{lost}, and only a backup or other copy would be left")
     if copy is None:
         return
     departure = left_at(pin, node)
@@ -173,7 +173,7 @@ def check_copy_stale(evidence: Evidence, volume: VolumeInfo, live: Evidence | No
         )
     elif departure is not None and copy.written_ts > departure + CLOCK_SKEW_MS:
         text = f"{key} was written to on {node} after it had left that node, and the live copy lacks those writes"
-        yield Finding(Severity.WARNING, text, remedy=f"take what you need from {copy.path} first")
+        yield Finding(Severity.HAZARD, f"{text}; take what you need from {copy.path} first")
 
 
 def check_copies_unused(evidence: Evidence, keys: Collection[str]) -> Iterator[Finding]:

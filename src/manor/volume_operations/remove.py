@@ -34,6 +34,7 @@ from manor.volume_operations.last_backup import back_up_last_writes
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node, require_report
 from manor.volume_operations.node_streams import run_on
 from manor.volume_operations.premise_checks import check_copies_unused, check_copy_stale, describe_copies
+from manor.volumes.node_copies import copy_on, node_of_copy, shared_name
 from manor.volumes.replication import volume_of
 
 RIGHT: Final = "a token with `--delete-volumes`"
@@ -77,6 +78,8 @@ class RemovalPlan:
 def plan_removal(inventory: Inventory, request: RemoveRequest) -> RemovalPlan:
     """Find the copies to delete. Raises ManorError."""
     volume = find_volume(inventory, request.name)
+    if node_of_copy(volume.name) and request.node in (None, volume.node):
+        return plan_removal(inventory, RemoveRequest(name=shared_name(volume.name), node=volume.node))
     if request.node is not None and request.node not in _holders(volume):
         require_report(inventory, request.node)
         raise ManorError(f"{request.node} does not have {volume.name}")
@@ -93,7 +96,7 @@ def require_unused(access: VolumeAccess, plan: RemovalPlan) -> None:
         raise ManorError(
             f"{volume.name} is used by {', '.join(volume.users)}; deploy without it, or `manor down` its project"
         )
-    access.operations.require_idle([volume.name])
+    access.operations.require_idle([volume.name, *(copy_on(volume.name, host) for host in plan.hosts)])
 
 
 def inspect_removal(access: VolumeAccess, plans: Sequence[RemovalPlan]) -> list[Finding]:
@@ -140,6 +143,10 @@ def run_removals(
         _require_current(access, plan, inventory)
     removals = [check_removal(access, plan) for plan in plans]
     live = [plan.volume for plan in plans if plan.forgets_pin and plan.volume.node in plan.live_hosts]
+    for plan in plans:
+        live += [
+            one for one in inventory.node_copies(plan.volume.name) if one.node in plan.live_hosts and not one.users
+        ]
     back_up_last_writes(access, [volume for volume in live if not volume.lost], may_fail=backup_may_fail)
     for plan, removal in zip(plans, removals, strict=True):
         _require_current(access, plan, fetch_inventory(access))  # a backup can take hours

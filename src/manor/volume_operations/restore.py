@@ -41,6 +41,7 @@ class Restore:
     nodes: BackupNodes
     request: RestoreRequest
     stored_only: bool = False
+    accepts_hazards: bool = False
 
     @property
     def _digest(self) -> str:
@@ -56,12 +57,14 @@ class Restore:
     def plan(self) -> CheckedPlan:
         """Choose the backups and the nodes. It changes nothing."""
         nodes = self.nodes
-        facts = _gather_facts(nodes, self.request, stored_only=self.stored_only)
+        unseen: list[str] = []
+        facts = _gather_facts(dataclasses.replace(nodes, unseen=unseen), self.request, stored_only=self.stored_only)
         try:
             plan, facts = plan_without_later_changes(nodes, self.request, facts)
         except NoBackup as error:
             remedy = "see `manor backup list`" if facts.id or facts.snapshots or self.stored_only else NOT_ENABLED
             raise NoBackup(f"{error}; {remedy}") from None
+        plan.hazards += unseen
         nodes.transfer.operations.require_idle(step.volume for step in plan.steps)
         _check_nodes(nodes, plan, facts)
         snapshots = [step.snapshot for step in plan.steps if step.snapshot is not None]
@@ -102,7 +105,7 @@ class Restore:
 
     def _verify(self, operation: Operation) -> None:
         with reporting_logins(self.nodes, operation):
-            verify_operation(self.nodes.transfer, operation)
+            verify_operation(self.nodes.transfer, operation, accepts_doubt=self.accepts_hazards)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +177,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
     project = request.name.partition("/")[0]  # a volume may have been backed up under another name
     members = nodes.transfer.agent.get("/v1/nodes", dict[str, NodeInfo])
     schedule = nodes.transfer.schedule()
-    pins = schedule.pins
+    pins = schedule.all_pins
     inventory = take_inventory(schedule, members)
     asked_at = int(cluster_time() * 1000)
     current = [] if stored_only else nodes.catch_up(project, _nodes_with_later_writes(request, inventory))
@@ -204,7 +207,7 @@ def _gather_facts(nodes: BackupNodes, request: RestoreRequest, *, stored_only: b
         return facts
     target = request.target_of(project)
     homes = sorted(set(facts.hosts_of(target)))
-    lost = (key for key in pins if is_selected(key, target) and facts.condition(key) == "lost")
+    lost = (key for key in schedule.pins if is_selected(key, target) and facts.condition(key) == "lost")
     unsuitable = {key: _unsuitable_nodes(nodes, key, homes, inventory.live_nodes) for key in lost}
     return dataclasses.replace(facts, unsuitable=unsuitable)
 

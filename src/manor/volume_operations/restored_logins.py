@@ -27,8 +27,8 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
         except NodeTooOld:
             continue
         except ManorError as error:
-            nodes.transfer.warn(f"the passwords in {step.volume} are unchecked: {error}")
-            continue
+            remedy = f"the data is in place, and `manor volumes wait {step.volume}` checks its services"
+            raise ManorError(f"the passwords in {step.volume} are unchecked: {error}; {remedy}") from error
         if notes.dropped_slots:
             slots = ", ".join(map(visible, notes.dropped_slots))
             nodes.transfer.say(f"{step.volume}: dropped the replication slots {slots}; set up their consumers again")

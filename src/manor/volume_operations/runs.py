@@ -14,6 +14,7 @@ from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
 from manor.deployment.runs.one_off import runs_on_volumes
 from manor.http.client import Client
+from manor.volumes.node_copies import shared_name
 
 JOB_ENDS_WITHIN_S: Final = 300.0
 
@@ -25,8 +26,9 @@ def await_runs(agent: Client, volumes: Collection[str], say: Callable[[str], Non
 
 def runs_ended(volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[None]:
     view = snapshot.view
-    by_hand = runs_on_volumes(view, volumes)
-    runs = by_hand or runs_on_volumes(view, volumes, with_jobs=True)
+    mounted = set(map(shared_name, volumes))
+    by_hand = runs_on_volumes(view, mounted)
+    runs = by_hand or runs_on_volumes(view, mounted, with_jobs=True)
     if not runs:
         return Done(None)
     project, _, name = runs[0].partition("/")
@@ -35,5 +37,5 @@ def runs_ended(volumes: Collection[str], snapshot: ClusterSnapshot) -> Outcome[N
     if snapshot.waited_s >= limit_s:
         remedy = f"wait for it, or run `manor stop -p {project} {name}`"
         return Failed(f"the {kind} {name} uses the data, so {changes.unchanged()}; {remedy}")
-    nodes = [pin.host for key, pin in view.schedule.pins.items() if key in volumes]
+    nodes = [pin.host for key, pin in view.schedule.all_pins.items() if key in volumes]
     return Waiting(f"the {kind} {name}, which uses the data", nodes)

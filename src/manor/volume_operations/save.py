@@ -18,6 +18,7 @@ from manor.client import changes
 from manor.client.wait import WaitFailed, retry
 from manor.config.errors import ManorError
 from manor.databases.dump_check import DumpCheck
+from manor.deployment.execute.verifier import verify_services
 from manor.deployment.node_features import nodes_without
 from manor.features import Feature
 from manor.model.cluster_actions import NoteVolumeSave
@@ -74,12 +75,12 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
     changes.made(str(path), f"{path} is saved")
     if check.lacks_tables:
         remedy = "check which database the backup command dumps, or save the files with --archive"
-        access.warn(f"{path} has no tables, so it does not count as a copy of {volume.name}", remedy)
-    elif not request.last_backup:
+        raise ManorError(f"{path} has no tables, so it is no copy of {volume.name}; {remedy}")
+    if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
         with contextlib.suppress(ManorError):  # an older leader keeps no such record
             access.apply(NoteVolumeSave(volume=volume.name, place=place, size=str(path.stat().st_size)))
-    warn_unless_ready(access, stopped)
+    verify_services(access.agent, stopped, access.say, done=f"{path} is saved", must_serve=False)
     return path
 
 

@@ -18,6 +18,7 @@ from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.archives import check_archive
 from manor.volume_operations.node_streams import run_on
 from manor.volumes.attached import attached_path, default_local_path
+from manor.volumes.node_copies import shared_name
 from manor.volumes.replaced import set_aside_at
 from manor.volumes.space import Space, require_space_inside
 
@@ -59,7 +60,7 @@ def live_volume_at(source: Path, inventory: Inventory) -> VolumeInfo | None:
 
 def replaced_at(source: Path, key: str) -> int | None:
     """Return when a source stopped being the volume's content, in ms, if it is what a restore or load has kept."""
-    sandbox, _, name = key.partition("/")
+    sandbox, _, name = shared_name(key).partition("/")
     is_in_sandbox = re.fullmatch(rf"[^/:]+:/(?:.*/)?{re.escape(sandbox)}", str(source.parent.parent))
     return set_aside_at(source, name) if is_in_sandbox else None
 

@@ -26,8 +26,8 @@ def check_upload(access: VolumeAccess, key: str, node: str) -> str:
         raise ManorError(f"nothing was loaded: {error}") from error
 
 
-def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
-    """Raise ManorError if the services, which are ready by now, ignore the data of these steps."""
+def require_used(access: VolumeAccess, steps: Sequence[Step], *, accepts_doubt: bool = False) -> None:
+    """Raise ManorError if the services, which are ready by now, ignore the data of these steps, or may do so."""
     filled = [step for step in steps if not step.source and not step.empty]
     if not filled:
         return
@@ -44,6 +44,8 @@ def require_used(access: VolumeAccess, steps: Sequence[Step]) -> None:
             continue
         except BackupFailed as error:
             raise ManorError(f"the data is in {step.volume}, but is not used: {error}") from error
+        if doubt and not accepts_doubt:
+            raise ManorError(f"the data is in {step.volume}, but may go unused: {doubt}")
         if doubt:
             access.warn(f"{step.volume} on {volume.node} may go unused: {doubt}")
 

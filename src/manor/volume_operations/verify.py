@@ -16,13 +16,13 @@ from manor.volume_operations.usage import require_used
 from manor.volumes.operation import Operation
 
 
-def verify_operation(access: VolumeAccess, operation: Operation) -> None:
+def verify_operation(access: VolumeAccess, operation: Operation, *, accepts_doubt: bool = False) -> None:
     """Wait for the services of an operation's volumes, and check that they use the data. Raises ManorError."""
     volumes = fetch_inventory(access).volumes
     services = {service for key in operation.volumes if key in volumes for service in volumes[key].users}
     with _advising_on_migrations(access, operation.volumes):
         verify_services(access.agent, sorted(services), access.say)
-    require_used(access, operation.steps)
+    require_used(access, operation.steps, accepts_doubt=accepts_doubt)
 
 
 def verify_volume(access: VolumeAccess, key: str) -> None:
@@ -51,7 +51,7 @@ def _advising_on_migrations(access: VolumeAccess, keys: list[str]) -> Iterator[N
 
 
 def warn_unless_ready(access: VolumeAccess, services: list[str]) -> None:
-    """Wait for services whose failure would not be that of the command."""
+    """Wait for the services of a command that has failed for another reason."""
     try:
         verify_services(access.agent, services, access.say, must_serve=False)
     except ManorError as error:

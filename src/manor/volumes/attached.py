@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.volumes.node_copies import shared_name
 from manor.volumes.presence import OwnVolumes
 from manor.volumes.replication import StorageReport, volume_of
 
@@ -63,7 +64,7 @@ def attached_path(key: str) -> Path:
 
 def default_local_path(key: str) -> Path:
     """Return where a node's own disk has a volume, unless its sandbox has another `volumes-dir`."""
-    return Path("/var/lib/manor/volumes", key)
+    return Path("/var/lib/manor/volumes", shared_name(key))
 
 
 def replicated_path(key: str, own: OwnVolumes) -> Path | None:

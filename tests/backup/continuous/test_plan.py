@@ -73,7 +73,7 @@ def reached(cluster, **options):
     """Return the hour that the database reaches, whether by a replay, and the warnings."""
     result = plan(cluster, **options)
     [snapshot] = [step.snapshot for step in result.steps if step.volume.endswith("/data")]
-    return snapshot.time / HOUR, snapshot.replay is not None, result.warnings
+    return snapshot.time / HOUR, snapshot.replay is not None, [*result.warnings, *result.hazards]
 
 
 def advised_by(refusal):
@@ -93,7 +93,7 @@ def test_a_moment_after_the_last_upload_is_refused_unless_the_volume_is_lost():
 def test_a_slow_upload_before_the_plan_is_no_wrong_clock():
     listing = Listing(increments=[increment(6), increment(13)])
     cluster = facts([], {MEDIA: pin()}, continuous=listing, current=[MEDIA], asked_at=12 * HOUR, now=13 * HOUR)
-    assert plan(cluster, at=parse_time("now")).warnings == []
+    assert plan(cluster, at=parse_time("now")).hazards == []
 
 
 def test_only_a_time_or_a_loss_uses_the_continuous_backup():
@@ -242,7 +242,7 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     cluster = facts([], {DATA: pin(), MEDIA: pin()}, continuous=listing)
     result = plan(cluster, at=12 * HOUR)
     files = result.steps[1].snapshot
-    assert (files.id, files.later_files.snapshot, files.later_files.moment, result.warnings) == (
+    assert (files.id, files.later_files.snapshot, files.later_files.moment, result.hazards) == (
         "a6",
         "a13",
         12 * HOUR,
@@ -252,10 +252,10 @@ def test_files_are_completed_from_their_next_increment_or_their_shortfall_is_nam
     assert "reaches: 1970-01-01T12:00:00.000Z replaces" in rows
     assert "except: some files may be as old as 1970-01-01T06:00:00Z (those that were deleted, or changed" in uploads
 
-    [warning] = plan(cluster, at=15 * HOUR).warnings
+    [warning] = plan(cluster, at=15 * HOUR).hazards
     assert warning.startswith("shop/media was last backed up at 1970-01-01T13:00:00Z, but shop/data reaches")
-    assert plan(cluster, at=13 * HOUR).warnings == []
-    assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).warnings == []
+    assert plan(cluster, at=13 * HOUR).hazards == []
+    assert plan(facts([], cluster.pins, continuous=listing, current=[MEDIA]), at=15 * HOUR).hazards == []
 
 
 @pytest.mark.parametrize(
@@ -371,7 +371,7 @@ def test_a_database_with_increments_names_the_writes_that_a_moment_lacks():
     assert reached(cluster, at=6 * HOUR) == (6, False, [])
     assert reached(cluster, at=12 * HOUR)[2] == [
         "the last backup of shop/data before 1970-01-01T12:00:00Z is from 1970-01-01T06:00:00Z,"
-        " so any writes in between are missing"
+        " so any writes in between are missing; `--at 1970-01-01T06:00:00.000Z` asks for just that backup"
     ]
 
 
@@ -399,7 +399,7 @@ def test_a_moment_in_the_future_is_refused():
     cluster = facts([], {DATA: pin()}, continuous=streamed("s", 5, 20), now=20 * HOUR)
     with pytest.raises(ManorError, match="1970-01-01T22:00:00Z is in the future"):
         plan(cluster, at=22 * HOUR)
-    assert plan(cluster, at=parse_time("now")).warnings == []
+    assert plan(cluster, at=parse_time("now")).hazards == []
 
 
 def remaining(listing, now, window, keeps_last=True):

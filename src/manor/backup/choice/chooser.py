@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from manor.backup.choice.candidates import VolumeBackups
 from manor.backup.choice.newest import Choice, find_newest
@@ -17,7 +18,7 @@ def choose(volume: VolumeBackups, at: int | None) -> Choice:
     choice = _choose_valid(volume, at)
     if choice.snapshot is None:
         return choice
-    return Choice(choice.snapshot, [*choice.warnings, *_compare_with_files(choice.snapshot, volume.offer(None))])
+    return replace(choice, warnings=[*choice.warnings, *_compare_with_files(choice.snapshot, volume.offer(None))])
 
 
 def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
@@ -36,7 +37,7 @@ def _choose_valid(volume: VolumeBackups, at: int | None) -> Choice:
     preferred = avoid_rejected(
         chosen, volume.offer_point(published.point, chosen.cluster), published.point, published.cluster
     )
-    return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings])
+    return Choice(preferred.snapshot, [*newest.warnings, *preferred.warnings], newest.hazards)
 
 
 def point_in_force(points: Iterable[PublishedPoint], cluster: str, snapshot: BackupSnapshot) -> PublishedPoint | None:

@@ -15,6 +15,7 @@ from manor.backup.model import OFF_SITE, BackupSnapshot, PublishedPoint
 from manor.delivery.project_section import MountRecord
 from manor.model.views.events import Period
 from manor.model.views.volumes import Inventory
+from manor.volumes.node_copies import copy_on, node_of_copy, shared_name
 from manor.volumes.pin import RestorePoint, State, VolumePin
 
 _Condition = Literal["live", "lost", "new"]
@@ -32,6 +33,8 @@ class RestoreRequest:
     allow_empty: bool = False
 
     def target_of(self, key: str) -> str:
+        if self.node is not None and key == self.name and node_of_copy(key):
+            key = copy_on(key, self.node)
         project, slash, volume = key.partition("/")
         return f"{self.into or project}{slash}{volume}"
 
@@ -107,7 +110,7 @@ class ClusterFacts:
 
     def hosts_of(self, project: str) -> list[str]:
         """Return the node of each local volume of a project that is not lost."""
-        pins = {key: pin for key, pin in self.pins.items() if is_selected(key, project)}
+        pins = {key: pin for key, pin in self.pins.items() if is_selected(key, project) and not node_of_copy(key)}
         return [pin.host for key, pin in sorted(pins.items()) if self.condition(key) != "lost" and not pin.is_movable]
 
     def condition(self, key: str) -> _Condition:
@@ -130,8 +133,10 @@ class RestoreStep:
 class RestorePlan:
     steps: list[RestoreStep] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
+    # The result may not be the data that the user has asked for, so the restore needs their consent.
+    hazards: list[str] = field(default_factory=list)
 
 
 def is_selected(key: str, name: str | None) -> bool:
-    """Return whether a volume is the one named, or belongs to the project named."""
-    return name in (None, key, key.partition("/")[0])
+    """Return whether a volume is the one named or a node's copy of it, or belongs to the project named."""
+    return name in (None, key, shared_name(key), key.partition("/")[0])

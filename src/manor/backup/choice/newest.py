@@ -14,6 +14,7 @@ from manor.volumes.pin import VolumePin
 class Choice:
     snapshot: BackupSnapshot | None
     warnings: Sequence[str] = ()
+    hazards: Sequence[str] = ()  # see `RestorePlan`
 
 
 def find_newest(
@@ -39,13 +40,16 @@ def find_newest(
     ]
     if chosen is not None and pin is not None and source == cluster and pin.id not in ("", chosen.volume_id):
         warnings.append(f"this backup is from before {chosen.volume} was deleted and created again")
+    hazards = []
     if chosen is not None and at is None and source == cluster:
-        warnings += _describe_previous_cluster(valid, chosen, now)
+        hazards += _describe_previous_cluster(valid, chosen, now)
     if chosen is not None and chosen.is_misdated(now):
-        warnings.append(f"{_describe_date(chosen)}; it is chosen by the order in which the backups were taken")
+        # The order proves which backup is the newest, but not which one has a given time.
+        by_order = f"{_describe_date(chosen)}; it is chosen by the order in which the backups were taken"
+        (warnings if at is None else hazards).append(by_order)
     elif chosen is not None and at is not None:
-        warnings += _describe_undated(valid, chosen, now) or _describe_set_back(valid, chosen, now)
-    return Choice(chosen, warnings)
+        hazards += _describe_undated(valid, chosen, now) or _describe_set_back(valid, chosen, now)
+    return Choice(chosen, warnings, hazards)
 
 
 def _describe_date(snapshot: BackupSnapshot) -> str:
@@ -54,7 +58,7 @@ def _describe_date(snapshot: BackupSnapshot) -> str:
 
 
 def _describe_undated(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
-    """Return a warning if the backup after the chosen one may be from before the requested time too."""
+    """Return a hazard if the backup after the chosen one may be from before the requested time too."""
     later = (other for other in snapshots if other.cluster == chosen.cluster and age_order(other) > age_order(chosen))
     following = min(later, key=age_order, default=None)
     if following is None or not following.is_misdated(now):
@@ -63,7 +67,7 @@ def _describe_undated(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapsho
 
 
 def _describe_set_back(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
-    """Return a warning if the chosen backup is dated before something that preceded it, which may have been right."""
+    """Return a hazard if the chosen backup is dated before something that preceded it, which may have been right."""
     series = chosen.cluster, chosen.generation, chosen.is_continuous
     own = (other for other in snapshots if (other.cluster, other.generation, other.is_continuous) == series)
     preceding = [chosen.generation, *(other.recorded_time for other in own if other.sequence < chosen.sequence)]
@@ -92,7 +96,7 @@ def _refuse_unordered(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapsho
 
 
 def _describe_previous_cluster(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, now: int) -> list[str]:
-    """Return a warning that names another cluster's recent last backup.
+    """Return a hazard that names another cluster's recent last backup.
 
     Times cannot tell whether this cluster has got it: it may have been uploading during a rehearsal's restore.
     """
@@ -102,7 +106,8 @@ def _describe_previous_cluster(snapshots: Sequence[BackupSnapshot], chosen: Back
         return []
     return [
         f"{short_id(chosen)} is this cluster's own backup of {chosen.volume}; if you are moving from another cluster,"
-        f" `--from-cluster {last.cluster[:8]}` uses that cluster's last one, of {format_time(last.time)}"
+        f" `--from-cluster {last.cluster[:8]}` uses that cluster's last one, of {format_time(last.time)},"
+        f" and otherwise add `--from-cluster {THIS_CLUSTER}`"
     ]
 
 

@@ -12,6 +12,7 @@ from manor.backup.choice.shortfalls import describe_shortfalls
 from manor.backup.history import format_time
 from manor.backup.model import BackupSnapshot
 from manor.client.tables import span_ms
+from manor.volumes.node_copies import node_of_copy
 
 
 def with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> ClusterFacts:
@@ -22,7 +23,9 @@ def with_continuous_backups(request: RestoreRequest, facts: ClusterFacts) -> Clu
     """
     is_picked = request.at is not None or request.snapshot is not None
     is_copy = request.target_of(request.name) != request.name
-    is_anything_lost = any(facts.condition(key) == "lost" for key in facts.pins if is_selected(key, request.name))
+    # A dead node's own copy is left where it is, so its loss does not make this a recovery.
+    pinned = [key for key in facts.pins if is_selected(key, request.name) and not node_of_copy(key)]
+    is_anything_lost = any(facts.condition(key) == "lost" for key in pinned)
     backed_up = {snapshot.volume for snapshot in facts.snapshots}
 
     def is_usable(snapshot: BackupSnapshot) -> bool:
@@ -53,20 +56,20 @@ def complete_chosen_sets(
 def compare_volumes(
     chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot], request: RestoreRequest, facts: ClusterFacts
 ) -> list[str]:
-    """Return a warning for each way in which the chosen backups do not belong to one moment."""
+    """Describe each way in which the chosen backups do not belong to one moment."""
     wanted = None if request.at is None else min(request.at, facts.asked_at or facts.now)
     unchanged = [snapshot.id for snapshot in chosen if facts.is_unchanged_since(snapshot)]
-    warnings = list(describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
+    shortfalls = list(describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
     if any(snapshot.set_id for snapshot in chosen):
         mix = sets.describe_mix(chosen)
     else:
         is_by_time = request.at is not None and not any(snapshot.is_continuous for snapshot in chosen)
         mix = _split_run(chosen, [other for other in snapshots if not other.is_continuous]) if is_by_time else None
-    return warnings if mix is None else [*warnings, mix]
+    return shortfalls if mix is None else [*shortfalls, mix]
 
 
 def _split_run(chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnapshot]) -> str | None:
-    """Return a warning if the chosen backups are from different runs.
+    """Return a hazard if the chosen backups are from different runs.
 
     Volumes are backed up one after the other, so a time can fall between two backups that belong together.
     """

@@ -1,4 +1,4 @@
-"""Warn of the chosen backups that end before the requested moment, or before their project's database."""
+"""Describe the chosen backups that end before the requested moment, or before their project's database."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from manor.backup.continuous.model import Listing
-from manor.backup.history import format_time
+from manor.backup.history import format_moment, format_time
 from manor.backup.model import BackupSnapshot
 from manor.backup.sets import FILES
 
@@ -16,7 +16,7 @@ _NEGLIGIBLE_MS: Final = 2000
 def describe_shortfalls(
     chosen: Sequence[BackupSnapshot], listing: Listing, wanted: int | None, unchanged: Collection[str]
 ) -> Iterator[str]:
-    """Yield a warning for each volume that falls short of the wanted time, or of a database that may refer to it.
+    """Yield a hazard for each volume that falls short of the wanted time, or of a database that may refer to it.
 
     `unchanged` has the ids of the backups that are known to be current.
     """
@@ -44,5 +44,5 @@ def describe_shortfalls(
         elif snapshot.volume in incremental:
             yield (
                 f"the last backup of {snapshot.volume} before {format_time(wanted)} is from {format_time(moment)},"
-                " so any writes in between are missing"
+                f" so any writes in between are missing; `--at {format_moment(moment)}` asks for just that backup"
             )

@@ -73,7 +73,7 @@ def back_up_changes(
         if is_streamable and any(engine.stream for engine in find_servers(target.path).values()):
             return Increment()
         state = _read_state(file)
-        pin = target.schedule.pins.get(key)
+        pin = target.schedule.all_pins.get(key)
         if pin is not None and state.last is not None and state.last.generation < pin.generation:
             state = _back_up_replaced(node, target, pin, state, work)
             write_whole(file, msgspec.json.encode(state))

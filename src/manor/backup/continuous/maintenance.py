@@ -32,7 +32,7 @@ def forget_expired(node: Node, now: int) -> int:
     config = node.config()
     restic = node.restic()
     listing = list_continuous(restic)
-    pins = node.schedule().pins
+    pins = node.schedule().all_pins
     window_ms = int(1000 * (config.window_s or 0))
     expired: set[str] = set()
     for (key, volume_id), (writer, own) in _by_identity(listing, config.cluster).items():
@@ -103,7 +103,7 @@ def catch_up(node: Node, project: str) -> list[str]:
     if not node.has_continuous_backups():
         return []
     upload_wal(node, project)
-    pins = node.schedule().pins
+    pins = node.schedule().all_pins
     current = []
     for key, status in node.statuses().items():
         continuity = status.continuity

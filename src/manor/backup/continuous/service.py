@@ -27,6 +27,7 @@ from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure, Continuity
+from manor.model.views.protection import covered_volumes
 from manor.volumes.pin import State, VolumePin
 
 TICK_S: Final = 1.0
@@ -126,10 +127,8 @@ class Service:
             return False
         self._read_stamps = stamps
         self._refresh_at = time.monotonic() + _REFRESH_EVERY_S
-        schedule = self._node.schedule()
-        excluded = schedule.excluded_volumes
-        pins = {key: pin for key, pin in schedule.pins.items() if pin.host == self._node.name}
-        pins = {key: pin for key, pin in pins.items() if pin.state is State.PRESENT and key not in excluded}
+        covered = covered_volumes(self._node.schedule())
+        pins = {key: pin for key, pin in covered.items() if pin.host == self._node.name and pin.state is State.PRESENT}
         spooled = ["/".join(spool.parts[-4:-2]) for spool in self._node.directory.glob(f"volumes/*/*/{SPOOLS}/*")]
         for key in {*pins, *spooled, *self._volumes}:
             with logging_errors(key):

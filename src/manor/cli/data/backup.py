@@ -19,6 +19,7 @@ from manor.config.errors import ManorError, NotFound
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.backup_sets import back_up_together
+from manor.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
 
 
 def _nodes(context: Context) -> BackupNodes:
@@ -28,12 +29,18 @@ def _nodes(context: Context) -> BackupNodes:
 def _now(context: Context) -> int:
     nodes, status = _nodes(context), 0
     name = selected_name(context, nodes.transfer.pins())
-    keys = [key for key, pin in sorted(nodes.transfer.pins().items()) if is_selected(key, name) and not pin.awaits_dump]
-    if not keys:
+    coverage = fetch_coverage(nodes, partial(is_selected, name=name))
+    keys = [key for key, pin in coverage.covered.items() if not pin.awaits_dump]
+    if not (keys or coverage.left_out or coverage.missed):
         raise NotFound("there is no such volume to back up; deploy its project first, or see `manor volumes`")
     local = context.project.local_services() if name is None else None
     if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
         context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")
+    for line in describe_left_out(coverage):
+        print(line)
+    for line in describe_missed(coverage):
+        context.report_error(line)
+        status = FAILED
     taken = {}
     for key in keys:
         changes.pending(key, f"{key} was not backed up; it is safe to repeat the command")
@@ -126,14 +133,14 @@ def _restore_arguments(parser: Parser) -> None:
     which.add_argument("--before", metavar="RELEASE", help="go back to just before the update to this release began")
     which.add_argument("--snapshot", metavar="ID", help="use this snapshot")
     parser.add_argument("--from-cluster", metavar="ID", help="use only this CLUSTER of `manor backup list`")
-    parser.add_argument("--node", help="the node for lost and new volumes; implies --lost")
+    parser.add_argument("--node", help="the node for lost and new volumes, or for a VOLUME@NODE; implies --lost")
     scope = parser.add_mutually_exclusive_group()
     text = "restore only the volumes whose node is dead or no longer has them"
     scope.add_argument("--lost", dest="scope", action="store_const", const="lost", help=text)
     scope.add_argument("--all", dest="scope", action="store_const", const="all", help="also replace the intact ones")
     parser.add_argument("--allow-empty", action="store_true", help="start a lost volume empty if it has no backup")
     parser.add_argument("--dry-run", action="store_true", help="only print the plan")
-    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation, and accept hazards")
     _stored_argument(parser)
 
 

@@ -9,6 +9,8 @@ import os
 import re
 import secrets
 import shlex
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +19,7 @@ from msgspec.structs import replace
 from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
 from manor.backup.model import OFF_SITE, BackupFailed
 from manor.backup.protocol import CheckRepository, InitRepository
+from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.runner import Context, Parser
 from manor.client import changes
 from manor.client.tables import span_ms
@@ -30,7 +33,9 @@ from manor.provision.packages import install_restic
 from manor.provision.remote import Remote
 from manor.provision.ssh_nodes import SshNodes
 from manor.provision.survey import Survey, publish, survey_cluster
-from manor.volume_operations.backup_nodes import call, upload_latest_writes
+from manor.volume_operations.access import VolumeAccess
+from manor.volume_operations.backup_nodes import BackupNodes, call, upload_latest_writes
+from manor.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
 
 _SUBJECT: Final = "backups"
 _WINDOW_MIN_S: Final = 3600.0
@@ -48,6 +53,7 @@ def enable_arguments(parser: Parser) -> None:
     add("--key-file", metavar="FILE", type=Path, help="the recovery key of an existing repository")
     add("--ssh-key", metavar="FILE", type=Path, help="for SFTP: a private key without a passphrase")
     add("--known-hosts", metavar="FILE", type=Path, help="for SFTP: the server's host key, from `ssh-keyscan`")
+    add("-y", "--yes", action="store_true", help="accept a repository that is read-only, or has lost its backups")
 
 
 def _schedule(text: str) -> str:
@@ -111,7 +117,9 @@ def _repository(options: argparse.Namespace, known: Repository) -> Repository:
     return repository
 
 
-def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository, bool]:
+def _open_or_create(
+    remote: Remote, repository: Repository, before_creating: Callable[[], None]
+) -> tuple[Repository, bool]:
     """Open the repository, and also return whether it had to be created."""
     candidate = replace(repository, key=repository.key or secrets.token_hex(24))
     try:
@@ -120,9 +128,10 @@ def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository,
         if error.cause == "wrong_key" and not repository.key:
             raise ManorError("this repository exists already; pass its recovery key with --key-file") from error
         if error.cause == "wrong_key" and (pasted := re.search(r"recovery key: (\w+)", repository.key)):
-            return _open_or_create(remote, replace(repository, key=pasted[1]))
+            return _open_or_create(remote, replace(repository, key=pasted[1]), before_creating)
         if error.cause != "missing":
             raise
+        before_creating()
         call(remote, InitRepository(repository=candidate))
         repeat = "repeat the command" if repository.key else "repeat the command with the recovery key in a --key-file"
         changes.made(_SUBJECT, f"the repository was created, but no backup goes there yet; {repeat}")
@@ -134,6 +143,12 @@ def _open_or_create(remote: Remote, repository: Repository) -> tuple[Repository,
     return candidate, False
 
 
+def _accept(context: Context, hazards: Sequence[str]) -> None:
+    refusal = report_hazards(hazards, context.note)
+    if refusal is not None and not context.options.yes:
+        confirm(refusal=refusal)
+
+
 def enable(context: Context) -> None:
     options, cluster = context.options, context.cluster
     survey = survey_cluster(SshNodes(cluster), cluster.file)
@@ -143,15 +158,21 @@ def enable(context: Context) -> None:
     repository = _repository(options, before.repository if before.repository.location == known.location else known)
     remotes = [cluster.remote(survey.logins[name]) for name in survey.configured]
     in_parallel(lambda remote: install_restic(remote, context.display), remotes)
-    repository, is_new = _open_or_create(remotes[0], repository)
+    is_same_location = before.repository.location == repository.location
+    was_here = is_same_location and bool(before.repository.key)
+    loss = f"the earlier backups are no longer at {repository.location}; check that its disk is mounted"
+    vanished = [loss] if was_here else []
+    repository, is_new = _open_or_create(remotes[0], repository, partial(_accept, context, vanished))
     try:
         found = in_parallel(lambda remote: call(remote, CheckRepository(repository=repository)), remotes)
     except BackupFailed as error:
         raise ManorError(f"{error}; every node must reach the same repository, so backups are unchanged") from error
     if len({response.id for response in found}) > 1:
         raise ManorError(f"the nodes have different repositories at {repository.location}; share one between them")
+    hazards = [] if is_new or before.repository_id in ("", found[0].id) else vanished
     if unwritable := next((response.unwritable for response in found if response.unwritable), None):
-        context.warn(f"you can restore, but not back up yet: {unwritable.text}")
+        hazards.append(f"you could restore, but not back up: {unwritable.text}")
+    _accept(context, hazards)
     if any(response.forbids_deletion for response in found):
         context.warn(
             "the repository forbids deletion, so old backups stay and each upload gets slower; let the credentials"
@@ -169,7 +190,6 @@ def enable(context: Context) -> None:
         keep=keep,
         window_s=window_s,
     )
-    is_same_location = before.repository.location == repository.location
     was_unidentified = record.backups.config is not None and not before.repository_id
     config = replace(config, is_recreated=is_same_location and (before.is_recreated or (is_new and was_unidentified)))
     key_directory = cluster.directory if cluster.directory.is_dir() else Path.home()
@@ -179,18 +199,27 @@ def enable(context: Context) -> None:
         context.warn(f"this replaces another repository, whose backups are not copied; to use them, run `{command}`")
     elif before.repository.key not in ("", repository.key):
         context.warn(f"the recovery key changes; the old one is in {_save_key(key_directory, before.repository.key)}")
-    elif before.repository.key and (is_new or before.repository_id not in ("", config.repository_id)):
-        context.warn(f"the earlier backups are no longer at {repository.location}; check that its disk is mounted")
-    _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
+    unreached = _store(context, survey, replace(config, drill_schedule=options.drill_schedule or before.drill_schedule))
     changes.made(_SUBJECT, "backups are enabled")
     if repository.key == before.repository.key and options.key_file is None:
         print(f"the recovery key is unchanged, and saved in {_save_key(key_directory, repository.key)}")
-    print(f"every volume is backed up {_describe_schedule(schedule)} (UTC); `manor backup now` takes a backup at once")
+    coverage = fetch_coverage(BackupNodes(VolumeAccess(cluster, context.agent, context.note)))
+    missed = describe_missed(coverage)
+    for key, pin in coverage.covered.items():
+        if pin.host in unreached:
+            missed.append(f"{key} gets no backup: {pin.host} lacks the settings")
+    for line in (*describe_left_out(coverage), *missed):
+        print(line)
+    subject = "every other volume" if missed or coverage.left_out else "every volume"
+    verb = "is to be" if unwritable else "is"
+    print(f"{subject} {verb} backed up {_describe_schedule(schedule)} (UTC); `manor backup now` takes a backup at once")
     if not window_s:
         print("only those backups can be restored; with `--window 7d`, any moment of the last week can")
     else:
         start = "once the repository can be written" if unwritable else "now"
         print(f"continuous backups begin {start}, and keep {span_ms(1000 * window_s)}; `manor backup list` shows them")
+    if missed:
+        raise ManorError(f"not every volume is backed up: {missed[0]}")
 
 
 def _save_key(directory: Path, key: str) -> Path:
@@ -209,8 +238,11 @@ def disable(context: Context) -> None:
     print("backups are disabled; the repository keeps the existing ones")
 
 
-def _store(context: Context, survey: Survey, config: BackupConfig | None) -> None:
+def _store(context: Context, survey: Survey, config: BackupConfig | None) -> Collection[str]:
+    """Give the nodes the settings, and return those that did not get them."""
     record = require_current_release(survey)
     settings = BackupSettings(config=config, serial=record.backups.serial + 1)
-    for name, reason in publish(SshNodes(context.cluster), survey, replace(record, backups=settings)).items():
+    unreached = publish(SshNodes(context.cluster), survey, replace(record, backups=settings))
+    for name, reason in unreached.items():
         context.warn(f"{reason}; run `manor setup` when {name} is back")
+    return unreached

@@ -27,6 +27,7 @@ from manor.model.backup_status import VolumeBackupStatus
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import require_known
 from manor.volume_operations.release_times import fetch_periods
+from manor.volumes.node_copies import shared_name
 from manor.volumes.pin import VolumePin
 from manor.volumes.space import format_size
 
@@ -40,7 +41,7 @@ def selected_name(context: Context, volumes: Collection[str]) -> str | None:
         return context.project.narrowing_name
     if any(is_selected(key, name) for key in volumes):
         return name
-    matches = [key for key in volumes if key.partition("/")[2] == name]
+    matches = [key for key in {*volumes, *map(shared_name, volumes)} if key.partition("/")[2] == name]
     matches = [key for key in matches if is_selected(key, context.project.compose_name)]
     if len(matches) > 1:
         raise ManorError(f"ambiguous volume `{name}`; name one of {', '.join(sorted(matches))}")

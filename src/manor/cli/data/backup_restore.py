@@ -11,14 +11,17 @@ from typing import Final
 from manor.backup.choice.facts import RestoreRequest
 from manor.backup.history import format_fraction, format_moment
 from manor.backup.model import END_OF_TIME_MS
+from manor.cli.confirmation import report_hazards
 from manor.cli.data.fencing import confirm_and_fence
 from manor.client.snapshot import ClusterSnapshot
+from manor.config.errors import ManorError
 from manor.config.units import parse_duration
 from manor.deployment.plan.requests import describe_restore
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.fencing import lifting_fences_on_failure
 from manor.volume_operations.release_times import fetch_periods, moment_before
 from manor.volume_operations.restore import Restore
+from manor.volumes.node_copies import shared_name
 
 _DAY: Final = "(?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}|[0-9]{8})"
 _FRACTION: Final = "(?P<fraction>[.,][0-9]{1,9})?"
@@ -122,7 +125,7 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
     if request.scope == "lost":
         _require_majority(nodes)
     is_dry_run = options.dry_run
-    restoration = Restore(nodes=nodes, request=request, stored_only=options.stored)
+    restoration = Restore(nodes=nodes, request=request, stored_only=options.stored, accepts_hazards=options.yes)
     operation = None if is_dry_run else restoration.resume()
     if operation is None:
         checked = restoration.plan()
@@ -131,14 +134,19 @@ def restore(nodes: BackupNodes, name: str, options: argparse.Namespace) -> None:
         print(*checked.describe(), sep="\n", flush=True)
         for warning in checked.plan.warnings:
             nodes.transfer.warn(warning)
+        refusal = report_hazards(checked.plan.hazards, nodes.transfer.say)
         checked.require_space()
         if is_dry_run:
-            for line in describe_restore(nodes.transfer.agent, [step.volume for step in checked.plan.steps]):
+            for line in describe_restore(
+                nodes.transfer.agent, [shared_name(step.volume) for step in checked.plan.steps]
+            ):
                 print(line)
+            if refusal is not None and not options.yes:
+                raise ManorError(refusal)
             return
         targets = {step.volume: step.node for step in checked.plan.steps}
         with lifting_fences_on_failure(nodes.transfer):
-            confirm_and_fence(nodes.transfer, targets, is_confirmed=options.yes)
+            confirm_and_fence(nodes.transfer, targets, is_confirmed=options.yes, refusal=refusal)
             operation = restoration.run(checked)
     for step in operation.steps:
         if step.volume in operation.deferred:

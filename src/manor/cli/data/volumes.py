@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import json
 from collections.abc import Callable
 from functools import cached_property, partial
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from manor.cli.confirmation import confirm
+from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.data.fencing import confirm_and_fence
 from manor.cli.data.removal_options import add_last_backup_option
 from manor.cli.listing import print_rows, warn_of_unknown
@@ -75,12 +76,20 @@ class Volumes:
         if options.json:
             print(json.dumps(msgspec.to_builtins(volumes)))
         else:
-            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), [self._row(volume) for volume in volumes])
+            rows = [
+                self._row(volume) for volume in map(self._without_node_copies, volumes) if volume.node or volume.copies
+            ]
+            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), rows)
         warn_of_unknown("the copies", self._inventory.unreported, self._access.warn)
         for operation in last_operations(self._access).values():
             is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)
             if is_selected and not has_succeeded(operation):
                 self._access.say(describe(operation))
+
+    def _without_node_copies(self, volume: VolumeInfo) -> VolumeInfo:
+        """Return a volume without the copies that have rows of their own."""
+        own = {copy.node for copy in self._inventory.node_copies(volume.name)}
+        return dataclasses.replace(volume, copies=[host for host in volume.copies if host not in own])
 
     def _operation_of(self, name: str) -> tuple[str, Operation]:
         key = name if "/" in name else find_volume(self._inventory, name).name  # a restore may be creating it
@@ -128,22 +137,20 @@ class Volumes:
 
     def load(self, options: argparse.Namespace) -> None:
         plan = prepare_load(self._access, LoadRequest(name=options.name, source=options.file, node=options.node))
-        warnings = [plan.warning] if plan.warning else []
-        if not plan.is_of_running_release:
-            warnings += self._migration_warnings(plan.volume.name)
+        warnings = [] if plan.is_of_running_release else self._migration_warnings(plan.volume.name)
         for warning in warnings:
             self._access.warn(warning)
-        refusal = "nothing was loaded; name the right directory, or add --yes to load this one"
+        refusal = report_hazards(plan.hazards, self._access.say)
         with lifting_fences_on_failure(self._access):
             confirm_and_fence(
                 self._access,
                 {plan.volume.name: plan.node},
                 is_confirmed=options.yes,
-                asks_anyway=bool(warnings),
-                refusal=refusal if plan.needs_consent else None,
+                asks_anyway=bool(warnings or plan.hazards),
+                refusal=refusal,
                 source=str(options.file),
             )
-            run_load(self._access, plan)
+            run_load(self._access, plan, is_confirmed=options.yes)
         print(f"{plan.volume.name} is loaded on {plan.node}")
 
     def _migration_warnings(self, key: str) -> list[str]:
@@ -188,7 +195,8 @@ class Volumes:
         elif volume.off_site and volume.off_site.ts > written_ts:
             age = ago(volume.off_site.ts)
             risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
-        for warning in (risk, *self._migration_warnings(volume.name)):
+        report_hazards([risk], self._access.say)
+        for warning in self._migration_warnings(volume.name):
             warn(warning)
         refusal = f"nothing was changed; to use the older copy on {options.node} all the same, add --yes"
         with lifting_fences_on_failure(self._access):
@@ -260,7 +268,7 @@ def _load_arguments(parser: Parser) -> None:
     text = "a directory, NODE:/DIRECTORY, or a tar or tar.gz of the volume's top directory"
     parser.add_argument("file", metavar="SOURCE", type=Path, help=text)
     parser.add_argument("--node", help="restore it on this node, because its own is dead")
-    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation after a warning")
+    parser.add_argument("-y", "--yes", action="store_true", help="do not ask for confirmation, and accept hazards")
 
 
 def _move_arguments(parser: Parser) -> None:

@@ -18,6 +18,7 @@ from manor.provision.receivers import list_receivers
 from manor.provision.remote import Remote
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
+from manor.volume_operations.coverage import describe_missed, fetch_coverage
 
 
 def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -31,14 +32,13 @@ def _check_volumes(cluster: Cluster) -> Iterator[Finding]:
     try:
         nodes = BackupNodes(VolumeAccess(cluster, cluster.any_agent(), lambda _: None))
         inventory = nodes.inventory()
-        excluded = nodes.transfer.schedule().excluded_volumes
+        coverage = fetch_coverage(nodes)
     except ManorError as error:
         yield Finding(Severity.WARNING, f"unknown: {error}", "off-site")
         return
-    volumes = [volume for name, volume in sorted(inventory.volumes.items()) if name not in excluded]
-    if unpinned := [volume.name for volume in volumes if volume.node is None and volume.users]:
-        remedy = "a volume that exists on each node is not backed up; `x-manor: { backup: false }` accepts that"
-        yield Finding(Severity.WARNING, f"none of {', '.join(unpinned)}", "backups", remedy)
+    volumes = [volume for name, volume in sorted(inventory.volumes.items()) if name in coverage.covered]
+    for line in describe_missed(coverage):
+        yield Finding(Severity.WARNING, line, "backups")
     for node in sorted(inventory.live_nodes & {volume.node for volume in volumes}):
         try:
             response = nodes.call(node, ReadStatus())

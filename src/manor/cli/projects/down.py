@@ -43,6 +43,7 @@ from manor.volume_operations.remove import (
     plan_removal,
     run_removals,
 )
+from manor.volumes.node_copies import shared_name
 
 
 def _down_arguments(parser: Parser) -> None:
@@ -151,7 +152,7 @@ def _project_volumes(context: Context, view: ClusterView) -> list[str]:
         raise ManorError(f"{project} shares its sandbox with {others[0]}; delete volumes with `manor volumes remove`")
     recorded = fetch_external_volumes(context.agent, project, view.schedule.role(project))
     kept = {f"{sandbox}/{name}" for name in (*recorded, *_external_volumes(context.project))}
-    names = sorted(fetch_inventory(_access(context)).volumes)
+    names = sorted(set(map(shared_name, fetch_inventory(_access(context)).volumes)))
     return [name for name in names if name.startswith(f"{sandbox}/") and name not in kept]
 
 

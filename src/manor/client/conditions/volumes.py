@@ -50,7 +50,7 @@ def participants_report(
     nodes = snapshot.nodes
     if any(map(is_silent, nodes.values())):
         snapshot.require_leader()
-        pins = snapshot.schedule.pins
+        pins = snapshot.schedule.all_pins
         holders = {pins[step.volume].host for step in steps if step.volume in pins}
         participants = {*holders, *(step.target for step in steps), *backup_nodes}
         require_reports(snapshot.view, participants, "no volume was changed")
@@ -80,7 +80,7 @@ class OperationEnded:
 
 def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnapshot) -> Outcome[None]:
     """Wait until each volume has this lock, and the leader has seen its services exit."""
-    pins = snapshot.schedule.pins
+    pins = snapshot.schedule.all_pins
     locks = {key: pin.lock for key, pin in pins.items() if pin.lock and pin.lock.id == lock_id}
     for lock in locks.values():
         if lock.error:
@@ -94,7 +94,7 @@ def services_stopped(keys: Collection[str], lock_id: str, snapshot: ClusterSnaps
 
 
 def volume_pinned(key: str, node: str, snapshot: ClusterSnapshot) -> Outcome[VolumePin]:
-    pin = snapshot.schedule.pins.get(key)
+    pin = snapshot.schedule.all_pins.get(key)
     return Waiting(f"{key} to appear", [node], remedy="see `manor status`") if pin is None else Done(pin)
 
 
@@ -112,7 +112,7 @@ def copies_unlisted(key: str, hosts: Collection[str], only_stale: bool, snapshot
 
 def backups_listed(taken: Mapping[str, int], snapshot: ClusterSnapshot) -> Outcome[None]:
     """Give the nodes the time to report the backups of these times, by volume."""
-    pins = snapshot.schedule.pins
+    pins = snapshot.schedule.all_pins
     listed = {key: pin.off_site.ts for key, pin in pins.items() if pin.off_site is not None}
     behind = [key for key, at in taken.items() if listed.get(key, 0) < at]
     if behind and snapshot.waited_s < REPORT_ARRIVES_WITHIN_S:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.responses import Kind, NodeInfo, Problem
+from manor.model.views.protection import covered_volumes
 
 
 def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
@@ -13,9 +14,8 @@ def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
     expected_since = max((report.backups.expected_since for report in reports if report.backups), default=0)
     if not expected_since or snapshot.schedule is None:
         return
-    excluded = snapshot.schedule.excluded_volumes
-    for key, pin in snapshot.schedule.pins.items():
-        if not pin.has_existed or key in excluded or _judges_itself(snapshot.nodes.get(pin.host)):
+    for key, pin in covered_volumes(snapshot.schedule).items():
+        if not pin.has_existed or _judges_itself(snapshot.nodes.get(pin.host)):
             continue
         if (pin.began_at if pin.off_site is None else pin.off_site.ts) < expected_since:
             yield snapshot.problem(

@@ -13,6 +13,7 @@ from manor.model.backup_status import BackupReport
 from manor.model.data_observation import DataObservation
 from manor.model.declaration import Declaration, PortRange, holds
 from manor.model.ingress.status import IngressStatus
+from manor.model.protocol import PROTOCOL
 from manor.model.reports import (
     CONTAINER_FORMAT,
     STATE_FORMAT,
@@ -58,6 +59,7 @@ class Node(msgspec.Struct, frozen=True):
     roles: Mapping[str, RoleReport]  # how their configuration was applied
     schedule: str | None = None  # hash of the schedule it has stored
     outdated: bool = False  # as leader it would not understand all of the state
+    protocol: int = PROTOCOL
     id: str = ""  # of the machine
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
@@ -152,6 +154,7 @@ def resolve_nodes(
             roles=report.roles,
             schedule=report.schedule,
             outdated=report.state_format < STATE_FORMAT,
+            protocol=report.protocol,
             id=node.id,
             former_ids=tuple(node.former_ids or ()),
             container_format=report.container_format,

@@ -50,9 +50,18 @@ def setups_of(role: RoleRound) -> Iterator[tuple[str, Setup]]:
 
 
 def per_node_volumes(role: RoleRound) -> set[str]:
-    per_node = {name for name, daemon in role.declaration.daemons.items() if isinstance(daemon.instances, PerNode)}
     mounts = [(name, setup.volumes) for name, setup in setups_of(role) if name in role.declaration.daemons]
-    return unpinned_volumes(mounts, per_node)
+    return unpinned_volumes(mounts, _per_node_daemons(role))
+
+
+def unshared_volumes(role: RoleRound) -> set[str]:
+    """Return the volumes of which each node writes to its own copy, which includes the shipped ones."""
+    setups = (setup for name, setup in setups_of(role) if name in _per_node_daemons(role))
+    return per_node_volumes(role).union(*(setup.shipped_volumes for setup in setups))
+
+
+def _per_node_daemons(role: RoleRound) -> set[str]:
+    return {name for name, daemon in role.declaration.daemons.items() if isinstance(daemon.instances, PerNode)}
 
 
 def why_cannot_run(role: RoleRound, user: str, setup: Setup, node: Node) -> str | None:

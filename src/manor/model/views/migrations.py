@@ -18,7 +18,7 @@ def release_of_data(schedule: Schedule, key: str) -> str:
         return ""
     [(name, role)] = roles.items()
     if key.partition("/")[2] in role.unmigrated_volumes:
-        fill = schedule.pins[key].fill
+        fill = schedule.all_pins[key].fill
         return fill.release if fill is not None else ""
     awaits_first_migrations = schedule.partial_state_of(name).preparing_ts is not None
     return "" if awaits_first_migrations else role.version or ""

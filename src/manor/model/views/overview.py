@@ -16,6 +16,7 @@ from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantee
 from manor.model.views.releases import ReleaseInfo, list_releases
 from manor.model.views.services import ClusterServices, ServiceStatus
 from manor.model.views.volumes import VolumeInfo, take_inventory
+from manor.volumes.node_copies import shared_name
 
 
 class Endpoint(msgspec.Struct, kw_only=True):
@@ -102,6 +103,7 @@ def describe_project(
     """
     role = cluster.project(name)
     volumes = take_inventory(cluster.schedule, cluster.nodes).volumes
+    shared_names = sorted(set(map(shared_name, volumes)))
     summary = list_projects(cluster.schedule, certificates)[name]
     return Project(
         endpoints=summary.endpoints,
@@ -109,7 +111,7 @@ def describe_project(
         role=role,
         services=list(cluster.services(name).values()),
         images=image_sources(release),
-        volumes=[volumes[key] for key in sorted(volumes) if key.startswith(f"{role.sandbox}/")],
+        volumes=[volumes[key] for key in shared_names if key.startswith(f"{role.sandbox}/")],
         releases=list_releases(role, cluster.schedule.state_of(name), origins, events, metadata),
         guarantees=_guarantees(name, cluster, release),
     )

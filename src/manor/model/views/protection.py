@@ -1,15 +1,17 @@
-"""What protects a volume. Whatever asks whether a volume has a backup reads `protection_of`. No I/O."""
+"""Backups of volumes: `backup_coverage` says which get them, and `protection_of` what one has. No I/O."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 
 from msgspec import Struct
 
 from manor.model.responses import NodeInfo
+from manor.model.schedule_parts import Schedule
+from manor.volumes.node_copies import copy_on
 from manor.volumes.pin import VolumePin
 
 
@@ -31,6 +33,12 @@ _LOSSES: Final = {
 }
 
 
+_ANONYMOUS: Final = (
+    "it is an anonymous volume; mount a named volume there, or if it holds no data,"
+    " a tmpfs or `x-manor: { keep-image-volumes: false }`"
+)
+
+
 class Protection(Struct, frozen=True, kw_only=True):
     level: ProtectionLevel = ProtectionLevel.NONE  # of its best backup
     can_restore: bool = False  # `manor backup restore` can reach one of its backups
@@ -40,9 +48,63 @@ class Protection(Struct, frozen=True, kw_only=True):
     full_backup_ts: int | None = None
 
 
+class UnnamedData(Struct, frozen=True, kw_only=True):
+    """A writable mount of a daemon that is no named volume: an anonymous one, or else a directory of the host."""
+
+    sandbox: str
+    service: str
+    path: str
+    is_anonymous: bool
+
+
+class Coverage(Struct, frozen=True, kw_only=True):
+    """Which data gets backups. What gets none is listed with the reason."""
+
+    covered: Mapping[str, VolumePin]
+    # The user has chosen these, so commands only name them.
+    left_out: Mapping[str, str]
+    # A command that promises a backup of every volume fails for these.
+    missed: Mapping[str, str]
+
+
 def find_live_nodes(nodes: Mapping[str, NodeInfo]) -> set[str]:
     """Return the nodes whose copies count: also those that have only been silent for a moment."""
     return {host for host, node in nodes.items() if node.state != "dead"}
+
+
+def covered_volumes(schedule: Schedule) -> dict[str, VolumePin]:
+    """Return the volumes that their nodes back up."""
+    return {key: pin for key, pin in sorted(schedule.all_pins.items()) if key not in schedule.excluded_volumes}
+
+
+def backup_coverage(
+    schedule: Schedule,
+    nodes: Mapping[str, NodeInfo],
+    unnamed: Iterable[UnnamedData],
+    is_selected: Callable[[str], bool],
+) -> Coverage:
+    """Return what "every volume" comes to, among the selected ones."""
+    excluded = schedule.excluded_volumes
+    pins = schedule.all_pins
+    missed = {}
+    for host, node in nodes.items():
+        for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():
+            for key in (f"{sandbox}/{name}" for name in facts.volumes or ()):
+                own = copy_on(key, host)
+                is_known = key in pins or own in pins or key in excluded or key in schedule.cluster.deleted_volumes
+                if not is_known and is_selected(own) and host not in schedule.cluster.forgotten:
+                    missed[own] = "the scheduler keeps no record of it; see `manor status`"
+    left_out = {key: "excluded" for key in pins.keys() & excluded if is_selected(key)}
+    for data in unnamed:
+        name = f"{data.path} of {data.sandbox}/{data.service}"
+        if not is_selected(f"{data.sandbox}/"):
+            continue
+        if data.is_anonymous:
+            missed[name] = _ANONYMOUS
+        else:
+            left_out[name] = "a directory of the host, which manor does not back up"
+    covered = {key: pin for key, pin in covered_volumes(schedule).items() if is_selected(key)}
+    return Coverage(covered=covered, left_out=dict(sorted(left_out.items())), missed=dict(sorted(missed.items())))
 
 
 def protection_of(pin: VolumePin, live_nodes: Container[str], *, is_lost: bool = False) -> Protection:

@@ -9,7 +9,8 @@ from typing import Literal
 from manor.delivery.project_section import MountRecord
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.model.views.protection import Protection, find_live_nodes, protection_of
+from manor.model.views.protection import Protection, ProtectionLevel, find_live_nodes, protection_of
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
 from manor.volumes.replication import Stage
 from manor.volumes.status import Observation, VolumeStatus
@@ -37,17 +38,24 @@ class VolumeInfo:
 
 @dataclass
 class Inventory:
-    """All volumes of a cluster, by `SANDBOX/NAME`. Sizes are not set: only root can measure them."""
+    """All volumes of a cluster, by `SANDBOX/NAME`. Sizes are not set: only root can measure them.
+
+    A volume that each node has for itself is listed under its shared name, and each copy as `SANDBOX/NAME@NODE`.
+    """
 
     volumes: dict[str, VolumeInfo]
     live_nodes: set[str]
     unwritten: dict[str, set[str]] = field(default_factory=dict)  # shipped directories -> the nodes of their services
     unreported: set[str] = field(default_factory=set)  # nodes whose copies are unknown
 
+    def node_copies(self, key: str) -> list[VolumeInfo]:
+        """Return the copies of a volume that nodes have for themselves."""
+        return [volume for name, volume in sorted(self.volumes.items()) if shared_name(name) == key != name]
+
 
 def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Inventory:
     forgotten = schedule.cluster.forgotten
-    pins = schedule.pins
+    pins = schedule.all_pins
     nodes = {host: node for host, node in nodes.items() if host not in forgotten}  # still listed for a second
     live_nodes = find_live_nodes(nodes)
     inventory = Inventory(
@@ -55,6 +63,8 @@ def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Invento
         live_nodes=live_nodes,
         unreported={host for host, node in nodes.items() if node.report is None},
     )
+    for key in map(shared_name, pins):
+        inventory.volumes.setdefault(key, VolumeInfo(key))
     for host, node in nodes.items():
         for sandbox, facts in node.report.sandboxes.items() if node.report is not None else ():
             for key in (f"{sandbox}/{name}" for name in facts.volumes or ()):
@@ -65,11 +75,25 @@ def take_inventory(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Invento
             inventory.volumes[key].copies.append(host)
     for role, part in schedule.roles.items():
         _add_services(inventory, schedule, role, part.sandbox)
+    _join_node_copies(inventory)
     return inventory
+
+
+def _join_node_copies(inventory: Inventory) -> None:
+    """Give each node's own copy the services of its shared name, and that name the backups of its weakest copy."""
+    levels = list(ProtectionLevel)
+    copies = [volume for key, volume in inventory.volumes.items() if node_of_copy(key)]
+    for copy in sorted(copies, key=lambda copy: levels.index(copy.protection.level), reverse=True):
+        shared = inventory.volumes[shared_name(copy.name)]
+        copy.users = shared.users
+        if shared.node is None:
+            shared.off_site, shared.spans, shared.protection = copy.off_site, copy.spans, copy.protection
+            shared.next_off_site, shared.is_repository_local = copy.next_off_site, copy.is_repository_local
 
 
 def users_of(schedule: Schedule, key: str) -> list[str]:
     """Return the daemons and commands that mount a volume, whether or not it is pinned."""
+    key = shared_name(key)
     inventory = Inventory({key: VolumeInfo(key)}, set())
     for role, part in schedule.roles.items():
         _add_services(inventory, schedule, role, part.sandbox)
@@ -126,7 +150,7 @@ def _observe(key: str, pin: VolumePin, node: NodeInfo | None) -> Observation | N
         return None
     if node.report is None or node.state == "dead":
         return Observation(is_node_dead=node.state == "dead")
-    sandbox, _, name = key.partition("/")
+    sandbox, _, name = shared_name(key).partition("/")
     facts = node.report.sandboxes.get(sandbox)
     storage = node.report.storage
     held = storage.held.get(pin.replication.image) if storage and pin.replication else None

@@ -18,8 +18,8 @@ from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
-from manor.lithos.process_config import is_plain_name
 from manor.model.cluster_actions import ForgetVolume
+from manor.model.names import is_volume_key
 from manor.model.responses import LastBackup, Ok
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
@@ -29,6 +29,8 @@ from manor.verwalter.api.forwarding import call
 from manor.verwalter.api.scopes import role_in_body
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
+from manor.volumes.node_copies import node_of_copy, shared_name
+from manor.volumes.operation import running_on
 
 _log = logging.getLogger(__name__)
 
@@ -67,12 +69,12 @@ class LastBackups:
         schedule = _schedule(self._node)
         self.scope(request)
         _require_unused(schedule, key)
-        if key not in schedule.pins:
+        if key not in schedule.all_pins:
             raise HttpProblem(409, f"there is no volume {key}")
         run = self._latest.get(key)
         if run is None or (run.task.done() and attempt not in (None, run.attempt)):
             task = asyncio.create_task(self._run(sandbox, name))
-            run = self._latest[key] = _Run(attempt, schedule.pins[key].generation, task)
+            run = self._latest[key] = _Run(attempt, schedule.all_pins[key].generation, task)
         await asyncio.wait([run.task], timeout=_RESPOND_WITHIN_S)
         return run.task.result() if run.task.done() and attempt in (None, run.attempt) else LastBackup(running=True)
 
@@ -80,7 +82,11 @@ class LastBackups:
         """Forget the backups of volumes that the new schedule uses, replaces or lacks."""
         for key, run in list(self._latest.items()):
             schedule = _schedule(self._node)
-            if key not in schedule.pins or schedule.pins[key].generation != run.generation or users_of(schedule, key):
+            if (
+                key not in schedule.all_pins
+                or schedule.all_pins[key].generation != run.generation
+                or users_of(schedule, key)
+            ):
                 del self._latest[key]
 
     async def _run(self, sandbox: str, name: str) -> LastBackup:
@@ -172,9 +178,9 @@ class VolumeDeletion:
         key = f"{sandbox}/{name}"
         schedule = _schedule(self._node)
         _require_unused(schedule, key)
-        if key in schedule.pins:
+        if key in schedule.pins or node_of_copy(key):
             raise HttpProblem(409, f"{key} still belongs to a node; delete it with `manor volumes remove`")
-        if any(key in operation.volumes and not operation.has_ended for operation in schedule.operations.values()):
+        if running_on([key, *(copy for copy in schedule.all_pins if shared_name(copy) == key)], schedule.operations):
             raise HttpProblem(409, f"{key} is being moved, restored or loaded; see `manor volumes wait`")
         try:
             await asyncio.shield(self._delete(sandbox, name))
@@ -204,6 +210,6 @@ def _schedule(node: Node) -> Schedule:
 def _volume(request: Request) -> tuple[str, str]:
     key = found_at(request.json(), "volume")
     sandbox, _, name = (key if isinstance(key, str) else "").partition("/")
-    if not (COMPONENT.fullmatch(sandbox) and is_plain_name(name)):
+    if not (COMPONENT.fullmatch(sandbox) and is_volume_key(f"{sandbox}/{name}")):
         raise HttpProblem(400, 'expected {"volume": "PROJECT/NAME"}')
     return sandbox, name

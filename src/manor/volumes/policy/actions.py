@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from manor.volumes.coordinator import LEASE_MS
 from manor.volumes.damage import why_not_abandon
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.pin import SavedCopy, State, VolumeLock, VolumePin
 from manor.volumes.policy.copies import holders_of, status_of
 from manor.volumes.policy.facts import NodeFacts, RoleFacts
@@ -169,6 +170,8 @@ class PinActions:
 
         Refuses a node on which their services could not run.
         """
+        if node_of_copy(key):
+            raise VolumeActionRefused(f"{key} cannot move, because each node has its own {shared_name(key)}")
         node = self.nodes.get(host)
         if node is None or (node.state, node.mode) != ("alive", "active"):
             raise VolumeActionRefused(f"node `{host}` is not alive and active")

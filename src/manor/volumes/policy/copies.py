@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping
 
 from msgspec.structs import replace
 
+from manor.volumes.node_copies import node_of_copy, shared_name
 from manor.volumes.operation import Operation, running_on
 from manor.volumes.pin import State, VolumePin
 from manor.volumes.policy.facts import NodeFacts
@@ -21,7 +22,9 @@ from manor.volumes.transitions import Event, advance, begin_generation, next_gen
 
 def has_copy(node: NodeFacts, key: str) -> bool | None:
     """Return whether a node has the volume `SANDBOX/NAME`; None if it has not reported on that sandbox."""
-    sandbox, _, name = key.partition("/")
+    if node_of_copy(key) not in ("", node.host):
+        return None
+    sandbox, _, name = shared_name(key).partition("/")
     reported = node.sandboxes[sandbox].volumes if sandbox in node.sandboxes else None
     return None if reported is None else name in reported
 

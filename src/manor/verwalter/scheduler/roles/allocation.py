@@ -135,7 +135,7 @@ class Allocator:
                 for slot, counts in pacing.counts_on_nodes(role, key).items()
             }
             request = self._request(role, key, daemon, {slot: sum(one.values()) for slot, one in wanted_on.items()})
-            placed = place_on(request, wanted_on, before, self.nodes, self.room)
+            placed = place_on(request, wanted_on, before, self.nodes, self.room, volumes.find_busy_copies(role, key))
         else:
             role.wanted[key] = max(0, role.wanted[key] - sum(sum(one.values()) for one in kept.values()))
             request = self._request(role, key, daemon, pacing.counts(role, key))

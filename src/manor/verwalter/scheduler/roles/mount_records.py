@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of
+from manor.volumes.node_copies import shared_name
 from manor.volumes.pin import VolumePin
 
 
@@ -29,7 +30,8 @@ def record_backup_exclusions(roles: Iterable[RoleRound], pins: dict[str, VolumeP
         excluded.update(f"{role.sandbox}/{name}" for name in role.declaration.no_backup)
         for _, setup in setups_of(role):
             mounted.update(f"{role.sandbox}/{name}" for name in (*setup.volumes, *setup.shipped_volumes))
-    for key in (excluded | mounted) & pins.keys():
-        is_excluded = key in excluded
+    declared = excluded | mounted
+    for key in [key for key in pins if shared_name(key) in declared]:
+        is_excluded = shared_name(key) in excluded
         if pins[key].no_backup != is_excluded:
             pins[key] = replace(pins[key], no_backup=is_excluded)

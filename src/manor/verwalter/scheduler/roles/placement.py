@@ -200,11 +200,17 @@ def place_on(
     before: Mapping[str, Counts],
     nodes: Mapping[str, Node],
     room: NodeUsage,
+    busy: Mapping[str, Location] = {},
 ) -> Placed:
-    """Place `per-node` instances on the given nodes. Those that do not fit are unplaced."""
+    """Place `per-node` instances on the given nodes. Those that do not fit, or whose volume is `busy`, are unplaced."""
     result = Placed({slot: {} for slot in wanted})
     for slot, counts in wanted.items():
         for host, count in sorted(counts.items()):
+            if count and host in busy:
+                result.unplaced += count
+                result.location = busy[host]
+                result.excluded[host] = busy[host].reason
+                continue
             for number in range(count):
                 is_new = number >= before.get(slot, {}).get(host, 0)
                 why = exclusion(request, nodes[host], slot) if is_new else None

@@ -54,6 +54,7 @@ from manor.verwalter.scheduler.roles.database_stores import expire_permission, n
 from manor.verwalter.scheduler.roles.first_version import prepare_first
 from manor.verwalter.scheduler.roles.mount_records import record_backup_exclusions, record_mounts
 from manor.verwalter.scheduler.roles.node_actions import NodeActions, update_node_modes
+from manor.verwalter.scheduler.roles.node_copies import pin_node_copies
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget
@@ -420,6 +421,7 @@ class _Round:
             self._for_each(dependencies_first, phase)
         self._for_each(self.names, self._place)
         if self.majority:
+            pin_node_copies(self.cluster, self.rounds.values(), self.nodes, self.now)
             record_backup_exclusions(self.rounds.values(), self.cluster.volumes)
             self.rebalancer.plan(self.rounds.keys() - self._frozen, self.wake)
 

@@ -11,8 +11,9 @@ from manor.model.rules.node_usage import NodeUsage, tie_value
 from manor.model.rules.nodes import Node, amounts
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.rules.volume_groups import setups_of, volume_groups, why_cannot_run
+from manor.model.rules.volume_groups import setups_of, unshared_volumes, volume_groups, why_cannot_run
 from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
+from manor.volumes.node_copies import shared_name
 from manor.volumes.policy.facts import RoleFacts, Service, WantedReplication
 from manor.volumes.replication import Stage
 
@@ -67,11 +68,18 @@ def _is_starting_on(role: RoleRound, volume: str) -> bool:
 
 
 def _is_in_use(role: RoleRound, volume: str, host: str) -> bool:
-    services = {name for name, setup in setups_of(role) if volume in binding_volumes(role, setup)}
+    name = shared_name(volume)
+    is_unshared = name in unshared_volumes(role)
+    services = {
+        service
+        for service, setup in setups_of(role)
+        if name in binding_volumes(role, setup) or (is_unshared and name in setup.shipped_volumes)
+    }
     if not services.isdisjoint(jobs_holding_volumes(role)):
         return True
-    is_placed = any(name in role.state.place for name in services)
-    return is_placed or any(role.lingering(name, slot, host) for name in services for slot in ("a", "b"))
+    placed = [counts for service in services for counts in role.state.place.get(service, {}).values()]
+    is_placed = any(host in counts or not is_unshared for counts in placed)
+    return is_placed or any(role.lingering(service, slot, host) for service in services for slot in ("a", "b"))
 
 
 @dataclass(frozen=True)

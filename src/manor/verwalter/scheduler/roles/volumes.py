@@ -1,11 +1,12 @@
 """Keep a role's daemons and commands with their volumes.
 
-`manor.volumes.policy.placement` has the rules for pins. Volumes that only `per-node` daemons mount exist on each node
-and are not pinned.
+`manor.volumes.policy.placement` has the rules for pins. Volumes that only `per-node` daemons mount exist on each node,
+and decide no placement; see `node_copies.py`.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -13,9 +14,10 @@ from msgspec.structs import replace
 from manor.model.role_state import Setup
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.rules.volume_groups import per_node_volumes, setups_of, volume_groups
+from manor.model.rules.volume_groups import per_node_volumes, setups_of, unshared_volumes, volume_groups
 from manor.model.volume_wait import VolumeWait
 from manor.verwalter.scheduler.roles.placement import Location
+from manor.volumes.node_copies import copy_on
 from manor.volumes.pin import VolumePin
 from manor.volumes.policy import placement
 from manor.volumes.policy.copies import stale_holders
@@ -66,6 +68,21 @@ def _unavailable(role: RoleRound, name: str, is_lock_deferred: Callable[[VolumeP
     return Location(
         None, f"volume `{name}` {wait.text}", VolumeWait(cause=wait.cause, volume=key, node=host, stale=stale)
     )
+
+
+def find_busy_copies(role: RoleRound, daemon: str) -> dict[str, Location]:
+    """Return why a `per-node` daemon must not run on some nodes now: a restore, load or save has its copy there."""
+    setups = [setup for name, setup in setups_of(role) if name == daemon]
+    names = {name for setup in setups for name in (*setup.volumes, *setup.shipped_volumes)}
+    busy = {}
+    for name, host in itertools.product(sorted(names & unshared_volumes(role)), role.hosts[daemon]):
+        for own in (name, copy_on(name, host)):
+            pin = role.pins.get(f"{role.sandbox}/{own}")
+            if pin is None or pin.host != host or not (pin.lock or pin.swap or pin.awaits_dump):
+                continue
+            if (location := _unavailable(role, own, lambda _: False)) is not None:
+                busy[host] = location
+    return busy
 
 
 def has_locked_volume(role: RoleRound) -> bool:
