@@ -59,6 +59,16 @@ def test_a_volume_without_a_pin_is_named_as_left_behind():
     assert view(pinned("a"), "a", a="alive").unpinned_on("a") == []
 
 
+def test_a_script_must_accept_that_such_a_volume_leaves_with_its_node(removal, capsys):
+    with pytest.raises(SetupFailed, match="nothing was changed; accept this with --yes"):
+        removal._confirm_volumes_that_stay(view(None, "a", a="alive"), "a")
+    assert "volume shop/data is not moved, and stays on the disk of a" in capsys.readouterr().err
+    removal._confirm_volumes_that_stay(view(pinned("a"), "a", a="alive"), "a")
+    NodeRemoval(removal.cluster, removal.display, confirmed=True)._confirm_volumes_that_stay(
+        view(None, "a", a="alive"), "a"
+    )
+
+
 def test_a_dead_node_with_a_volume_is_not_removed(removal):
     with pytest.raises(SetupFailed, match=r"only current copy of volume shop/data.*`manor node forget a`"):
         removal._plan_moves(view(pinned("a"), a="dead", b="alive", c="alive"), "a", None)

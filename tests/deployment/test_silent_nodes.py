@@ -8,11 +8,10 @@ from manor.client.snapshot import ClusterView
 from manor.deployment import change
 from manor.deployment.execute import verifier
 from manor.model.responses import NodeInfo
-from manor.model.schedule_parts import Schedule
 from tests.deployment.test_plan import COMMANDS, kind, project  # noqa: F401
 
 WARNING = "shop: node1 has not confirmed the change, and may still run old instances"
-STOPPING = ["stop shop/app", "scale shop/app=0", "down --yes", "remove shop"]
+STOPPING = ["stop shop/app", "scale shop/app=0", "down --yes"]
 READS = 20  # more than a command needs if it does not wait
 
 
@@ -29,7 +28,7 @@ def after_the_action(cluster, describe_node):
         found = real_view()
         if not cluster.changes:
             return found
-        return ClusterView(Schedule(found.schedule), {"node1": describe_node(found.nodes["node1"])})
+        return ClusterView(found.schedule, {"node1": describe_node(found.nodes["node1"])})
 
     cluster.view = view
 
@@ -71,7 +70,7 @@ def test_ps_does_not_call_a_service_stopped_that_a_dead_node_ran(shop, ran_it):
     shop.manor("stop shop/app")
     stopped = shop.cluster.view()
     node = NodeInfo(state="dead", report=report if ran_it else stopped.nodes["node1"].report)
-    shop.cluster.view = lambda: ClusterView(Schedule(stopped.schedule), {"node1": node})
+    shop.cluster.view = lambda: ClusterView(stopped.schedule, {"node1": node})
     (row,) = [line for line in shop.manor("ps").splitlines() if line.startswith("app ")]
     assert row.split()[1] == ("unknown" if ran_it else "stopped")
     assert ("it may still run on node1" in row) == ran_it

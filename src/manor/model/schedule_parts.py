@@ -189,7 +189,7 @@ class Schedule:
 
     def __init__(self, document: Mapping[str, Any] | None = None) -> None:
         # The JSON, for code that passes a part on with its unknown fields.
-        self.document = document or {}
+        self.document: Mapping[str, Any] = dict(document or {})
         self._states: dict[str, RoleState | None] = {}
 
     def __bool__(self) -> bool:

@@ -161,8 +161,8 @@ def _revoke(context: Context) -> None:
         if options.port or options.all:
             try:
                 wait_for_refusals(context.agent, options.name, sandboxes)
-            except ClientError as error:  # revoking must work without verwalter
-                context.warn(f"cannot tell whether the ports are closed: {error}")
+            except ClientError as error:
+                raise ManorError(f"the sandbox is changed, but the ports may still be open: {error}") from error
     if options.domain or options.all:
         _revoke_domains(context)
 

@@ -27,7 +27,7 @@ from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
 from manor.delivery.progress import Display
 from manor.deployment.nodes.drain import runs_on
-from manor.findings import Finding, report_findings, warn
+from manor.findings import Finding, Severity, report_findings, warn
 from manor.http.client import Client, ClientError
 from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 from manor.provision import wireguard
@@ -184,9 +184,7 @@ class NodeRemoval:
         moves = self._plan_moves(view, name, access if is_reachable and is_alive else None)
         if is_alive:
             view.require_active_successor(name)
-        staying = [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]
-        if staying:
-            warn(f"volume {', '.join(staying)} is not moved, and stays on the disk of {name}", say=self.display.say)
+        self._confirm_volumes_that_stay(view, name)
         if is_alive:
             with warning_of_kills(Connection(agent), self.display.say):
                 self._evacuate(host, access, moves)
@@ -200,6 +198,17 @@ class NodeRemoval:
         if is_reachable:
             self.cluster.remote(host).run(STOP)
         forget_nodes(survivors, agent, [name], recover=True)
+
+    def _confirm_volumes_that_stay(self, view: ClusterView, name: str) -> None:
+        """Name the volumes that leave the cluster with the node. Without `--abandon-volumes`, that is a hazard."""
+        staying = [*view.unpinned_on(name), *(view.volumes_on(name) if self.abandon_volumes else ())]
+        if not staying:
+            return
+        text = f"volume {', '.join(staying)} is not moved, and stays on the disk of {name}"
+        if self.abandon_volumes:
+            warn(text, say=self.display.say)
+        else:
+            self._confirm([Finding(Severity.HAZARD, text)])
 
     def _inspect_before_removal(self, host: Host, view: ClusterView) -> None:
         """Say which copies a node has that cannot report, and refuse unless the current ones are to be left behind."""
