@@ -462,7 +462,7 @@ def test_a_rollback_finds_its_volume_after_the_restore(site):
     releases["v1"]["daemons"]["db"]["named_volumes"] = ["data"]
     releases["v2"] = {"daemons": {"db": {"image": "db.2"}}, "role": {}}
     site.advance(60)
-    assert site.manor("rollback v2 -p store") == 0, site.output
+    assert site.manor("rollback v2 -p store --yes") == 0, site.output
     assert site.manor(f"volumes remove {VOLUME} --yes") == 0, site.output
     refused = "rollback v1 -p store --strict"
     assert site.manor(refused) == 1, site.output

@@ -202,11 +202,11 @@ def test_the_manual_gives_a_role_the_commands_that_it_can_run(role):
 def test_a_rollback_names_its_hazard_once_to_any_role(guard, role):
     shop = guard.project
     shop.build(volume="other")
-    shop.manor("deploy --no-build")
+    shop.manor("deploy --no-build --yes")
     version = shop.cluster.view().project("shop").version
     guard.identity = Identity("carol", role, ("shop",), limit_reads=True)
-    assert "`other`" in shop.manor("rollback --strict", 1)
+    assert "`other`" in shop.manor("rollback", 1)
     assert shop.cluster.view().project("shop").version == version
-    (warning,) = [line for line in shop.manor("rollback").splitlines() if "warning" in line]
+    (warning,) = [line for line in shop.manor("rollback --yes").splitlines() if "hazard" in line]
     assert "`app` would start on" in warning
     assert shop.cluster.view().project("shop").version != version

@@ -229,8 +229,8 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     (project / ".vagga").mkdir()  # the cache that the native files below use too
     (project / "app/page").write_text("second")
     (project / "ci.env").write_text(f"PASSWORD='{PASSWORD}'\n")
-    assert "nothing was deployed" in manor("deploy", "--strict", "--env-file", "ci.env", status=1)
-    assert "took TITLE from .env" in manor("deploy", "--dry-run", "--env-file", "ci.env")
+    assert "nothing was deployed" in manor("deploy", "--env-file", "ci.env", status=1)
+    assert "took TITLE from .env" in manor("deploy", "--dry-run", "--env-file", "ci.env", status=1)
     assert "2 of 2 ready" in manor("deploy", "--remove-orphans")
     serves("web/", "second")
     assert manor("run", "--rm", "extra", "busybox", "wget", "-qO-", "http://web/") == "second"  # not deployed any more

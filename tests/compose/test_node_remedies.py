@@ -145,8 +145,7 @@ def accept_a_hazard(project):
     project.write(f"{BUSYBOX}, volumes: ['old:/data']", VOLUMES)
     project.manor("deploy")
     project.write(f"{BUSYBOX}, volumes: ['new:/data']", VOLUMES)
-    refused = "deploy --strict"
-    project.manor(refused.replace(project.refused(refused, "because of (--[a-z]+); leave it out"), ""))
+    project.manor(project.refused("deploy", "this once with `manor (.*?)`"))
     assert "/new" in project.manor("volumes --json")
 
 
@@ -186,7 +185,7 @@ def pull_the_newer_commit(project):
     git("reset --hard HEAD~")
     git("branch --set-upstream-to hub")
     git(project.refused("deploy --strict", "Run `git (.*?)` first"))
-    assert "warning" not in project.manor("deploy --strict")
+    assert "hazard" not in project.manor("deploy")
 
 
 @pytest.mark.parametrize(

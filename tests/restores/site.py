@@ -34,7 +34,7 @@ services:
     restart: always
     environment: {{POSTGRES_USER: app, POSTGRES_PASSWORD: not-a-secret}}
     healthcheck: {{test: pg_isready -h 127.0.0.1 -U app, start_interval: 1s, start_period: 5m}}
-    ports: ["{Database.port}:5432"]
+    ports: ["0.0.0.0:{Database.port}:5432"]
     volumes: [data:/var/lib/postgresql/data]
   files:
     image: oci:images/busybox

@@ -18,17 +18,18 @@ def deploy_words(run, project, release):
 
 
 def _change(run, project, release, words):
-    """Run a command that leads to a release. If `--strict` lets it pass, the operator expects the same rows."""
+    """Run a command that leads to a release. If it passes without `--yes`, the operator expects the same rows."""
+    accepts = [] if "--strict" in words else ["--yes"]
     wants_other_data = ["--allow-empty", release.service] if release.mount != project.release.mount else []
     if not wants_other_data or not project.is_deployed:
         with run.writing():
-            run.manor(*words, *wants_other_data)
-    elif run.once(*words, "--strict", statuses=(0, 1)).returncode == 0:
+            run.manor(*words, *wants_other_data, *accepts)
+    elif run.once(*words, statuses=(0, 1)).returncode == 0:
         project.keys[release.mount] = project.key
     else:
-        run.totals["refusals by --strict"] += 1
+        run.totals["refused hazards"] += 1
         run.require_serving(project)
-        run.manor(*words, *wants_other_data)
+        run.manor(*words, *wants_other_data, *accepts)
     _check_change(run, project, release)
 
 
@@ -109,12 +110,12 @@ def deploy_clean_clone(run, step):
 
 
 def deploy_without_env(run, step):
-    """Deploy a clone that has no `.env`. If `--strict` lets it pass, the operator expects the same rows and secret."""
+    """Deploy a clone that has no `.env`. If that passes, the operator expects the same rows and secret."""
     project = run.model.projects[step.subject]
     release = clone(run, project)
     words = deploy_words(run, project, release)
     run.bed.checkout(project.name).delete_env_file()
-    done = run.once(*words, "--strict", statuses=(0, 1))
+    done = run.once(*words, statuses=(0, 1))
     if done.returncode == 0:
         _check_change(run, project, release)
     else:
@@ -148,10 +149,10 @@ def rename_service(run, step):
 
 
 def rename_project(run, step):
-    """Deploy the running project under the other name: `--strict` refuses, and without it both run."""
+    """Deploy the running project under the other name: that is refused, and with `--yes` both run."""
     project = run.model.projects[step.subject]
     running = run.model.running_twin(project)
-    refusal = run.once(*deploy_words(run, project, running.release), "--strict", statuses=(1,)).stdout
+    refusal = run.once(*deploy_words(run, project, running.release), statuses=(1,)).stdout
     run.require(f"already runs as `{running.name}`" in refusal, f"the refusal does not explain:\n{refusal}")
     _deploy(run, step, source=running.release.source)
 
@@ -171,10 +172,10 @@ def rollback(run, step):
 
 
 def roll_back_with_ctl(run, step):
-    """Go back to a release that mounts other data. Only the leader can tell, and refuse because of `--strict`."""
+    """Go back to a release that mounts other data. Only the leader can tell, and refuse."""
     project = run.model.projects[step.subject]
     version = list(project.history)[step.number]
-    words = ["--cluster", "default", "update", project.name, "rollback", version, "--strict"]
+    words = ["--cluster", "default", "update", project.name, "rollback", version]
     done = run.once(*words, statuses=(0, 1), program="verwalter-ctl")
     if done.returncode == 0:
         release = project.history[version]

@@ -66,12 +66,13 @@ class Review(Struct):
         count = self.show_hazards()
         if not count or (self.options is not None and self.options.yes):
             return
+        hazards, them = ("hazard", "it") if count == 1 else (f"{count} hazards", "them")
+        if self.options is None:
+            raise DeployFailed(f"settle the {hazards} above first")
         refusal = "nothing was deployed" if self.is_deployment else "nothing was changed"
         if not self.asks:
-            hazards, them = ("hazard", "it") if count == 1 else (f"{count} hazards", "them")
             flag = "`manor deploy --yes`" if self.is_deployment else "--yes"
-            accept = "" if self.options is None else f", or accept {them} this once with {flag}"
-            raise DeployFailed(f"{refusal}; settle the {hazards} above{accept}")
+            raise DeployFailed(f"{refusal}; settle the {hazards} above, or accept {them} this once with {flag}")
         if not may_ask:
             return
         with contextlib.suppress(EOFError):

@@ -34,7 +34,7 @@ def _run(context: Context) -> None:
     options = ChangeOptions.of(context.options)
     note = UnconfirmedRollback(context.cluster, project)
     version = options.version or _unfinished_target(session, project, note)
-    change = rollback_of(session.connection, project, version, dry_run=options.dry_run)
+    change = rollback_of(session.connection, project, version)
     plans = accept_changes(session, [change], options, check_logins(session, [change], options))
     if options.dry_run:
         return

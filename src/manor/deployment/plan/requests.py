@@ -60,7 +60,7 @@ def _has_other_images(reads: Connection, release: BuiltRelease, role: RoleInfo) 
     return any(running[name].image != built[name].image for name in running.keys() & built.keys())
 
 
-def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run: bool = False) -> Change:
+def rollback_of(reads: Connection, project: str, version: str | None) -> Change:
     """Return the change that rolls back to a version, by default the one that served before. Raises DeployFailed."""
     from manor.deployment.plan.rollback_target import is_current, rollback_target
 
@@ -74,7 +74,7 @@ def rollback_of(reads: Connection, project: str, version: str | None, *, dry_run
     state = fetch_state(reads, project, role, spec)
     is_unchecked = bool(state.volumes) and not (spec and state.release)
     # Only the built-in scheduler names a rollback's target, and its hazards.
-    leader_checks = is_unchecked and not dry_run and role.rollback_to is not UNSET
+    leader_checks = is_unchecked and role.rollback_to is not UNSET
     return Change(state, Wanted(release=spec, rollback_to=target, leader_checks=leader_checks), role)
 
 

@@ -36,6 +36,8 @@ def present_plans(
             show_row(session.display, plan.project, f"{change.wanted.rollback_to} is the current release already")
         elif change.wanted.rollback_to is not None:
             _show_schema_change(session, plan.project, change.wanted.rollback_to)
+        if options.dry_run and change.wanted.leader_checks:
+            session.warn(f"{plan.project}: its volumes are unchecked in this dry run; the rollback itself checks them")
     if options.dry_run:
         end_rows(session.display)
     if options.dry_run or (review.unconfirmed and review.asks and changes_something):

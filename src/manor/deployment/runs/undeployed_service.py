@@ -30,7 +30,7 @@ CONFIG = "/config/service.yaml"
 def deliver_undeployed(cluster: Cluster, agent: Client, source: ComposeSource, service: str, display: Display) -> Setup:
     """Send the service's image to the nodes. No release is published, so nothing that runs changes."""
     with ExitStack() as workspace:
-        review = Review(display.say, is_deployment=False)
+        review = Review(display.say)
         compiled = ComposeProject(source).compile(Session(Connection(agent), display), review, workspace)
         review.confirm()
         return _build_and_deliver(cluster, agent, compiled, service, display)
