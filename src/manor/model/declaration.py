@@ -259,7 +259,7 @@ class Command(_Options, frozen=True, kw_only=True):
     timezone: Annotated[str, Check(_is_zone)] = "UTC"
     on: Literal["one", "each"] = "one"
     args: tuple[str, ...] = ()
-    timeout: Time = 3600.0
+    timeout: Time | None = None
     overlap: Literal["forbid", "allow"] = "forbid"
     start_deadline: Time = 600.0
     variables: dict[str, str] = {}

@@ -35,6 +35,7 @@ Places = dict[str, dict[str, dict[str, int]]]
 # daemon -> slot -> host name -> index -> variable -> port
 Ports = dict[str, dict[str, dict[str, dict[str, dict[str, int]]]]]
 T = TypeVar("T")
+LONG_RUN_MS: Final = 3_600_000  # a job that takes longer is a problem, and a silent node is no longer awaited
 STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
 
 
@@ -350,6 +351,9 @@ class Run(_Fixed, frozen=True, kw_only=True):
     deadline_ts: int
     args: list[str] = []
     slot: str = "a"
+
+    # No timeout stops it. Its deadline then only limits the wait for a node that does not report it.
+    is_unlimited: bool = False
 
     # A `BackupJob`, which runs in place of a command of the image.
     backup: dict[str, Any] | None = None

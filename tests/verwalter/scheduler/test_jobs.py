@@ -1,6 +1,7 @@
 """Migrations and cron jobs run once per occasion and one at a time, through partitions and leader changes."""
 
 import copy
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.verwalter.scheduler.simulated_cluster import (
     simulate,
     site,
 )
+from tests.verwalter.scheduler.test_watch import find_problems
 
 MIGRATING = site(3, update="{steps: [{run: migrate}]}")
 
@@ -87,6 +89,28 @@ def test_a_run_on_a_node_that_seems_dead_holds_up_the_next(ending):
         play.act(role="_cluster", action="forget_node", node=host)
     after(play, 7.5 if ending == "times out" else 1.5)
     assert len(runs(play)) > 1
+
+
+def test_a_run_without_a_timeout_is_neither_stopped_nor_repeated():
+    play = cluster(site(3).replace("migrate: {}", "migrate: {schedule: every 30m}"))
+    play.slow = set(play.machines)
+    after(play, 31)
+    (host,) = runs(play)
+    play.now += 3 * 3_600_000
+    (job,) = after(play, 1).outcome.data["jobs"][host]
+    assert job["deadline"] > play.now + 365 * 86_400_000
+
+    (problem,) = find_problems(SimpleNamespace(play=play))
+    assert problem.message.endswith(f"job migrate has been running on {host} for over an hour")
+
+    play.machines[host].off_since = play.now
+    after(play, 2)
+    play.now += 50 * 60_000
+    after(play, 1)
+    assert runs(play) == [host]
+    play.now += 10 * 60_000
+    after(play, 31)
+    assert len(runs(play)) == 2
 
 
 def test_a_job_for_each_node_goes_on_without_a_dead_one():

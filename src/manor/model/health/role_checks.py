@@ -12,6 +12,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, Severity
 from manor.model.role_errors import RoleError
+from manor.model.role_state import LONG_RUN_MS, Run
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
@@ -401,6 +402,11 @@ def _jobs(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Probl
         if isinstance(job.unplaced_reason, str):
             yield _unplaced_job(snapshot, name, command, job.unplaced_reason)
             continue
+        runs = snapshot.scheduled.partial_state_of(name).runs.values()
+        unlimited = (run for run in runs if run.command == command and run.is_unlimited and not run.abandoned)
+        if slow := next((run for run in unlimited if snapshot.now - run.started_ts > LONG_RUN_MS), None):
+            yield _slow_job(snapshot, name, slow)
+            continue
         run = job.last
         if run is None or run.status == "done":
             continue
@@ -421,6 +427,20 @@ def _jobs(snapshot: HealthSnapshot, name: str, role: RoleInfo) -> Iterator[Probl
             remedy=f"Find the cause in its output; {cleared_by} clears this.",
             command=logs_command(snapshot, name),
         )
+
+
+def _slow_job(snapshot: HealthSnapshot, name: str, run: Run) -> Problem:
+    return snapshot.problem(
+        Kind.JOB_FAILED,
+        "warning",
+        f"job {run.command} has been running on {run.host} for over an hour",
+        role=name,
+        subject=run.command,
+        nodes=[run.host],
+        since=run.started_ts + LONG_RUN_MS,
+        remedy=f"Its next run waits for it. If it hangs, end it with `manor stop {name}/{run.command}`.",
+        command=logs_command(snapshot, name),
+    )
 
 
 def _unplaced_job(snapshot: HealthSnapshot, name: str, command: str, reason: str) -> Problem:

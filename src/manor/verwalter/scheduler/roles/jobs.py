@@ -2,7 +2,8 @@
 
 A run is released to its node only once a majority has stored it, so the next leader does not repeat it elsewhere. A
 node that seems dead may only be partitioned. Its run is therefore kept as abandoned, and holds up the next one, until
-the node reports its end, the node is forgotten, or the timeout has passed.
+the node reports its end, the node is forgotten, or the timeout has passed. Without one, that is an hour after
+the node was lost.
 
 `manor run JOB` claims a run here, and then starts the container itself, because it needs its input and output.
 """
@@ -17,7 +18,7 @@ import msgspec
 from manor.model import cron
 from manor.model.declaration import Command
 from manor.model.reports import ENDED
-from manor.model.role_state import Cron, Run
+from manor.model.role_state import LONG_RUN_MS, Cron, Run
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
@@ -29,6 +30,7 @@ from manor.verwalter.scheduler.roles.volumes import locate
 _UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run
 DEADLINE_GRACE_MS: Final = 60_000  # for the kill timeout and for clock skew
 CONFIRM_EVERY_MS: Final = 500
+_NEVER_MS: Final = 10 * 365 * 86_400_000  # a node needs a deadline
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -63,7 +65,8 @@ def start(
         command=command,
         host=chosen.host,
         started_ts=role.now,
-        deadline_ts=role.now + int(declared.timeout * 1000),
+        deadline_ts=_deadline(role, declared),
+        is_unlimited=declared.timeout is None,
         args=list(args or declared.args),
         slot=slot,
         stored_by=[] if role.awaits_majority else None,
@@ -73,6 +76,10 @@ def start(
     role.state.runs = {**role.state.runs, id: run}
     role.say(f"run {command} on {chosen.host}")
     return id
+
+
+def _deadline(role: RoleRound, command: Command) -> int:
+    return role.now + (LONG_RUN_MS if command.timeout is None else int(command.timeout * 1000))
 
 
 def start_step(role: RoleRound, command: str, slot: str) -> str | None:
@@ -105,7 +112,7 @@ def claim(role: RoleRound, command: str, host: str, user: str) -> str:
         command=command,
         host=host,
         started_ts=role.now,
-        deadline_ts=role.now + int(role.declaration.commands[command].timeout * 1000),
+        deadline_ts=_deadline(role, role.declaration.commands[command]),
         slot=role.state.slot,
         started_by=user,
     )
@@ -160,8 +167,9 @@ def _may_be_running(role: RoleRound, id: str, run: Run) -> bool:
 
 
 def _is_overdue(id: str, run: Run, node: Node, now: int) -> bool:
-    """Return whether a run is given up. No timeout stops a manual run, so it counts while its node may report it."""
-    if run.started_by is not None and node.state != "dead" and (id in node.jobs or not node.reported):
+    """Return whether a run is given up. One that no timeout stops counts while its node may report it."""
+    has_no_timeout = run.is_unlimited or run.started_by is not None
+    if has_no_timeout and node.state != "dead" and (id in node.jobs or not node.reported):
         return False
     return now > run.deadline_ts + DEADLINE_GRACE_MS
 
@@ -208,6 +216,8 @@ def forget_ended(role: RoleRound) -> None:
     left = {}
     for id, run in role.state.runs.items():
         ended = outcome(role, id)
+        if run.is_unlimited and not run.abandoned and run.host in role.nodes and role.nodes[run.host].state == "dead":
+            run = msgspec.structs.replace(run, deadline_ts=role.now + LONG_RUN_MS)
         if ended is not None and ended.ok and run.fills:
             role.state.migrated = {**role.state.migrated, run.command: run.fills}
         is_doubtful = ended is not None and run.backup is None and _may_be_running(role, id, run)
@@ -309,7 +319,7 @@ def document(role: RoleRound) -> dict[str, list[dict[str, Any]]]:
                 "sandbox": role.sandbox,
                 "command": run.command,
                 "args": run.args,
-                "deadline": run.deadline_ts,
+                "deadline": run.deadline_ts + _NEVER_MS * run.is_unlimited,
                 **({"backup": run.backup} if run.backup is not None else {}),
                 **({"manual": True} if run.started_by is not None else {}),
             }
