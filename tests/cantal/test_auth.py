@@ -61,6 +61,10 @@ def test_tokens_roles_origins_and_hosts(tmp_path: Path, namespace: str) -> None:
 
         agent.host = "10.99.0.1"
         assert _status(agent, "/v1/status") == 401
+        assert _status(agent, "/v1/status", Authorization=f"Bearer {viewer}") == 403
+        (agent.directory / "config/agent.yaml").write_text("tls: {require: false}")
+        agent.signal(signal.SIGHUP)
+        wait_until(lambda: _status(agent, "/v1/status", Authorization=f"Bearer {viewer}") == 200, "the reload")
         assert _status(agent, "/v1/status", Authorization="Bearer nonsense") == 401
         assert _status(agent, "/v1/join", host) == 401
         assert _status(agent, "/v1/status", Authorization=f"Bearer {viewer}") == 200

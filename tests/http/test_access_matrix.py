@@ -129,6 +129,8 @@ def agents(tmp_path_factory):
     key, tokens = directory / "key", directory / "tokens"
     (directory / "verwalter").mkdir()
     (directory / "verwalter/verwalter.yaml").write_text(f"tls: {{require: false}}\nlithos: {{master: {directory}/no}}")
+    (directory / "cantal").mkdir()
+    (directory / "cantal/agent.yaml").write_text("tls: {require: false}")
     with own_network_namespace() as namespace, contextlib.ExitStack() as stack:
         subprocess.run(
             ["nsenter", f"--net={namespace}", "ip", "addr", "add", f"{EXTERNAL}/24", "dev", "lo"], check=True

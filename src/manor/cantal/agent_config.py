@@ -69,6 +69,10 @@ class HttpConfig(msgspec.Struct, frozen=True, kw_only=True):
     allowed_hosts: Annotated[tuple[str, ...], Length(0, 100)] = ()
 
 
+class TlsConfig(msgspec.Struct, frozen=True, kw_only=True):
+    require: bool = True
+
+
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     """`agent.yaml`."""
 
@@ -78,6 +82,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     query: QueryConfig = QueryConfig()
     gossip: GossipSettings = GossipSettings()
     http: HttpConfig = HttpConfig()
+    tls: TlsConfig = TlsConfig()
     hide_cmdline: bool = False
 
     def scan_options(self) -> ScanOptions:

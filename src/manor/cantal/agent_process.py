@@ -268,6 +268,7 @@ class AgentProcess:
             open_to_loopback=True,
             manners=FORGIVING,
         )
+        service.doorkeeper.tokens_in_clear = not self._directory.agent.tls.require
         AgentApi(
             self._collector,
             self._cluster,
@@ -382,6 +383,7 @@ class AgentProcess:
         if later := [name for name in AT_START if getattr(agent, name) != getattr(self._begun_with, name)]:
             log.warning("agent.restart_needed for=%s: these settings apply after a restart", ",".join(later))
         self._service.allowed_hosts = frozenset(name.lower() for name in self._host_names())
+        self._service.doorkeeper.tokens_in_clear = not agent.tls.require
         reloads: tuple[Callable[[], None], ...] = (self._reload_keys, self._reload_tokens)
         for reload in reloads:
             try:

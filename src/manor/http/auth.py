@@ -45,7 +45,7 @@ class Authenticator:
     def __init__(self, tokens: Tokens | None, verifier: RequestVerifier | None, *, open_to_loopback: bool) -> None:
         self.tokens = tokens
         self.verifier = verifier
-        self.tokens_in_clear = True  # whether remote clients may send tokens without TLS
+        self.tokens_in_clear = False  # whether remote clients may send tokens without TLS
         self._open_to_loopback = open_to_loopback
         self._failures = FailureLimit()
         self._failed_sign_ins = FailureLimit()  # separate, so that a stale cookie cannot block a new login
