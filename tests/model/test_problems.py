@@ -217,6 +217,21 @@ def test_abandoning_a_volume_is_advised_only_for_observed_damage(held, is_advise
     assert ("storage abandon" in problem.remedy) == is_advised
 
 
+def test_a_full_disk_names_the_largest_writable_layers_on_it():
+    world = World()
+    world.measure("disk", 0.95, mountpoint="/var")
+    world.reports["n2"]["layers"] = {
+        "shop/web-b.1": {"bytes": 300 * 2**20, "disk": "/var"},
+        "shop/stopped-a.0": {"bytes": 5 * 2**30, "disk": "/var"},
+        "shop/empty-a.0": {"bytes": 2**20, "disk": "/var"},
+        "blog/web-a.0": {"bytes": 9 * 2**30, "disk": "/srv"},
+    }
+    world.look()
+    (problem,) = world.problems
+    assert problem.message.endswith("outside volumes, shop/stopped.0 has 5,120.0 MiB, shop/web.1 has 300.0 MiB")
+    assert "`manor scale shop/stopped=0`" in problem.remedy
+
+
 def test_a_booting_node_is_a_problem_at_once_only_without_a_leader():
     world = World()
     world.hold("n1", NOW)

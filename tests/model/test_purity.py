@@ -23,6 +23,7 @@ PURE_MODULES = (
     *("manor.delivery.origin", "manor.delivery.project_section"),
     *(f"manor.volumes.{name}" for name in ("merge", "mounts", "operation", "pin", "policy", "replication", "status")),
     "manor.volumes.node_copies",
+    "manor.volumes.space",
     "manor.volumes.stores",
     "manor.volumes.unsaved",
 )

@@ -29,6 +29,11 @@ def name_nodes(hosts: Iterable[str], singular: str = "", plural: str = "") -> st
     return f"{len(others) + 1} nodes ({', '.join(others[:3])}, ...) {plural}".rstrip()
 
 
+def service_of_instance(instance: str) -> str:
+    """Return `shop/web` for `shop/web-a.0`."""
+    return name_instance(instance).rpartition(".")[0]
+
+
 def name_instance(instance: str) -> str:
     """Return the name that users see for one of lithos, with or without its sandbox.
 

@@ -14,6 +14,7 @@ from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
 from manor.model.protocol import PROTOCOL, UNSTATED_PROTOCOL
 from manor.model.protocol_1 import ReportFields
+from manor.model.writable_layers import LayerUsage
 from manor.volumes.operation import Progress
 from manor.volumes.replication import StorageReport
 from manor.volumes.stores import Store
@@ -143,6 +144,7 @@ class NodeReport(ReportFields, msgspec.Struct, frozen=True, kw_only=True):
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
     storage: StorageReport | None = None  # None: replicated storage is not enabled on it
     killed_servers: list[KilledServer] = []  # the last one of each volume
+    layers: dict[str, LayerUsage] = {}  # by instance name, also of stopped ones
     abandoned_locks: list[str] = []  # see `volumes/abandoned_locks.py`
 
     def accepts_images(self, sandbox: str) -> bool:
@@ -270,7 +272,7 @@ def _move_times(report: InputReport, by_ms: int) -> InputReport:
 
 
 def _essence(report: InputReport) -> InputReport:
-    """Return the report without `schedule` and without times, for comparison.
+    """Return the report without `schedule`, `layers` and times, for comparison.
 
     Times differ a little with the delay of each message.
     """
@@ -278,4 +280,6 @@ def _essence(report: InputReport) -> InputReport:
     commands = dict.fromkeys(report.commands or (), CommandContainer(since=0))
     roles = {name: replace(role, at=0) for name, role in report.roles.items()}
     jobs = {id: Job(status=job.status) for id, job in report.jobs.items()}
-    return replace(report, at=0, schedule=None, instances=instances, commands=commands, roles=roles, jobs=jobs)
+    return replace(
+        report, at=0, schedule=None, layers={}, instances=instances, commands=commands, roles=roles, jobs=jobs
+    )

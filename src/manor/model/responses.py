@@ -448,6 +448,7 @@ class InstanceInfo(Struct, frozen=True, kw_only=True):
     crash_loop: bool = False  # its state is then `failing`
     between_crashes: bool = False  # it is in a crash loop, but serves at this moment
     cannot_start: bool | UnsetType = UNSET  # its starts keep failing before the program runs
+    layer_bytes: int | UnsetType = UNSET  # the disk space of the files that it keeps outside volumes
 
     @property
     def is_up(self) -> bool:

@@ -468,6 +468,7 @@ export type InstanceInfo = {
   crash_loop: boolean
   between_crashes: boolean
   cannot_start?: boolean
+  layer_bytes?: number
 }
 
 export type Job = {
@@ -507,6 +508,11 @@ export type KilledServer = {
 export type LastBackup = {
   running: boolean
   error: string | null
+}
+
+export type LayerUsage = {
+  bytes: number
+  disk: string
 }
 
 export type Leader = {
@@ -592,6 +598,7 @@ export type NodeReport = {
   reboot_pending?: boolean
   storage?: StorageReport | null
   killed_servers?: Array<KilledServer>
+  layers?: Record<string, LayerUsage>
   abandoned_locks?: Array<string>
 }
 

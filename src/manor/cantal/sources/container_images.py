@@ -1,8 +1,10 @@
-"""Find the image that a container runs, for cAdvisor's `image` label."""
+"""Find the image that a container runs, for cAdvisor's `image` label, and measure its writable layer."""
 
 from __future__ import annotations
 
+import contextlib
 import json
+import os
 import re
 from collections.abc import Iterable
 from itertools import islice
@@ -10,15 +12,17 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.cantal.sources.sysfs import read_text
+from manor.kernel.files import closing_fd
 from manor.kernel.mounts import parse_mount
 
 PROCESSES_TRIED_MAX: Final = 4
+_OVERLAY: Final = "overlay"  # the source of such a mount
 _DOCKER_CGROUP = re.compile(r"/docker[-/]([0-9a-f]{64})(?:\.scope)?$")
 
 
 class Image(NamedTuple):
     name: str = ""
-    device: str = ""  # major:minor of the file system that holds a read-only image
+    device: str = ""  # major:minor of the file system that is mounted as its root
 
 
 def lithos_image(proc_root: Path, pids: Iterable[int | str]) -> Image:
@@ -26,6 +30,16 @@ def lithos_image(proc_root: Path, pids: Iterable[int | str]) -> Image:
     host = _root_mount(proc_root, "self")
     roots = (_root_mount(proc_root, pid) for pid in islice(pids, PROCESSES_TRIED_MAX))
     return next((root for root in roots if root.name and root != host), Image())
+
+
+def measure_writable_layer(proc_root: Path, image: Image, pids: Iterable[int]) -> os.statvfs_result | None:
+    """Return the usage of a lithos container's writable layer, if its root is an overlay."""
+    for pid in islice(pids, PROCESSES_TRIED_MAX) if image.name == _OVERLAY else ():
+        with contextlib.suppress(OSError), closing_fd(os.open(proc_root / f"{pid}/root", os.O_PATH)) as root:
+            device = os.fstat(root).st_dev
+            if f"{os.major(device)}:{os.minor(device)}" == image.device:  # the process may have another root
+                return os.fstatvfs(root)
+    return None
 
 
 def docker_image(host_root: Path, cgroup: str) -> Image:

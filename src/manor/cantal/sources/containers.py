@@ -18,7 +18,7 @@ from typing import Final
 import numpy as np
 
 from manor.cantal.sources.cgroup_files import NETWORK, NO_NETWORK, ROOT, ROOT_MEMORY, GroupFile, files_of
-from manor.cantal.sources.container_images import Image, docker_image, lithos_image
+from manor.cantal.sources.container_images import Image, docker_image, lithos_image, measure_writable_layer
 from manor.cantal.sources.readers import (
     NO_COLUMNS,
     NOT_A_NUMBER,
@@ -325,10 +325,12 @@ class Containers:
                 ("tasks_state", "state", state): sum(counts[letter] for letter in letters)
                 for state, letters in TASK_STATES.items()
             }
-            for device, (source, usage) in file_systems.items():
+            layer = measure_writable_layer(self._proc_root, container.image, container.pids)
+            visible = file_systems if layer is None else {container.image.device: (container.image.name, layer)}
+            for device, (source, usage) in visible.items():
                 if (is_root and source != "tmpfs") or device == container.image.device:
                     # A container's usage is that of its writable layer, and a read-only image has none.
-                    used = usage.f_blocks - usage.f_bfree if is_root else 0
+                    used = usage.f_blocks - usage.f_bfree if is_root or layer is not None else 0
                     samples["fs_usage_bytes", "device", source] = used * usage.f_frsize
                     samples["fs_limit_bytes", "device", source] = usage.f_blocks * usage.f_frsize
                     samples["fs_inodes_total", "device", source] = usage.f_files

@@ -21,6 +21,7 @@ from manor.lithos.formats.processes import entry_of_instance
 from manor.model.data_observation import DataObservation
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
+from manor.model.writable_layers import LayerUsage
 from manor.volumes.stores import Store
 
 # --- records ----------------------------------------------------------------------------------------------------------
@@ -363,6 +364,7 @@ class MasterStatus(msgspec.Struct, frozen=True, kw_only=True):
     prepared_images: list[str] | None = None  # `SANDBOX/IMAGE`, of its `upcoming_images`
     network: NetworkStatus | None = None
     data_observations: dict[str, DataObservation] | None = None  # by sandbox, for its `data_requests`
+    layers: dict[str, LayerUsage] = {}  # the kept writable layers, by the instance that has each or had it last
 
 
 def read_status(path: Path) -> MasterStatus | None:

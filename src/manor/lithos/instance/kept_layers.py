@@ -23,8 +23,10 @@ from manor.lithos.formats.master_config import Places
 from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.kept_root import mount_point_of, unmount_kept_root
 from manor.lithos.validation.results import DesiredState, Instance, LayerPools
+from manor.model.writable_layers import LayerUsage
 
-LAYERS_DIR: Final = ".layers"
+_LAYERS_DIR: Final = ".layers"
+_STAT_BLOCK_BYTES: Final = 512
 
 
 class KeptLayers:
@@ -43,7 +45,7 @@ class KeptLayers:
         name, volumes_dir = instance.name, instance.limits.volumes_dir
         if not instance.container.writable_root_on_disk or volumes_dir is None:
             return None
-        file = Path(volumes_dir, LAYERS_DIR, instance.entry.layer_pool, f"{name.process}.{name.index}")
+        file = Path(volumes_dir, _LAYERS_DIR, instance.entry.layer_pool, f"{name.process}.{name.index}")
         if file.exists():
             return file
         if not instance.entry.keep_layers:
@@ -73,6 +75,18 @@ class KeptLayers:
                 if pool.name not in pools.sizes:
                     pool.rmdir()
 
+    def measure(self) -> dict[str, LayerUsage]:
+        """Return the disk space of each layer that can be read, by instance name."""
+        usage = {}
+        for sandbox, pools in self.wanted.layer_pools.items():
+            with contextlib.suppress(OSError):
+                for pool in _pool_directories(pools):
+                    disk = next(str(path) for path in pool.resolve().parents if path.is_mount())
+                    for name, file in _layers_in(sandbox, pool).items():
+                        with contextlib.suppress(FileNotFoundError):
+                            usage[str(name)] = LayerUsage(file.stat().st_blocks * _STAT_BLOCK_BYTES, disk)
+        return usage
+
     def _spare(self, sandbox: str, pool: Path) -> dict[InstanceName, Path]:
         """Return the layers of a pool that belong to no configured instance."""
         return {name: file for name, file in _layers_in(sandbox, pool).items() if self._pool_of(name) != pool.name}
@@ -96,7 +110,7 @@ def unmount_kept_roots(places: Places) -> None:
 
 
 def _pool_directories(pools: LayerPools) -> Iterator[Path]:
-    return Path(pools.volumes_dir, LAYERS_DIR).glob("*/")
+    return Path(pools.volumes_dir, _LAYERS_DIR).glob("*/")
 
 
 def _layers_in(sandbox: str, pool: Path) -> dict[InstanceName, Path]:

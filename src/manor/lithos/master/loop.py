@@ -76,6 +76,7 @@ from manor.lithos.network.bridge import keep_rules
 from manor.lithos.network.watcher import NetworkWatcher
 from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
+from manor.model.writable_layers import LayerUsage
 from manor.volumes.presence import OWN_VOLUMES_FILE
 
 STARTS_AT_ONCE_MAX: Final = 8
@@ -164,6 +165,7 @@ class Master:
             self._write_final_exits(self._supervisor.final_exits)
         self._wanted = wanted
         self._kept_layers = KeptLayers(host.places, wanted)
+        self._layer_usage: dict[str, LayerUsage] = {}
         self._store_guard = StoreGuard(host, self._supervisor.record_of, self._feed)
         self._meters: dict[str, CpuMeter] = {}  # by sandbox, because its starts wait for each other's layers
         self._status = StatusPublisher(
@@ -174,6 +176,7 @@ class Master:
             lambda: self._preparer.prepared,
             self._network.status,
             lambda: dict(self._data_observer.observations),
+            lambda: self._layer_usage,
         )
         self._data_observer = DataObserver(
             host,
@@ -224,6 +227,7 @@ class Master:
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
         self._spawn("", self._keep_up())
+        self._spawn("", self._measure_layers())
         self._spawn("", serve_switches(self._host.places, self._want_restart))
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
@@ -721,6 +725,14 @@ class Master:
 
         for sandbox in sandboxes:
             self._spawn("", collect(sandbox))
+
+    async def _measure_layers(self) -> None:
+        while True:
+            usage = await in_thread(self._kept_layers.measure)
+            if usage != self._layer_usage:
+                self._layer_usage = usage
+                self._status.touch()
+            await asyncio.sleep(_UPKEEP_EVERY_S)
 
     def _with_child(self, work: Callable[[], None]) -> asyncio.Future[None]:
         """Run work that waits for a subprocess in a thread, suspending `_reap` meanwhile."""

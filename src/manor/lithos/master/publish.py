@@ -18,6 +18,7 @@ from manor.lithos.log import log
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
 from manor.model.data_observation import DataObservation
 from manor.model.network.status import NetworkStatus
+from manor.model.writable_layers import LayerUsage
 
 # --- status.json ------------------------------------------------------------------------------------------------------
 
@@ -38,6 +39,7 @@ class StatusPublisher:
         prepared_images: Callable[[], list[str]] = list,
         network: Callable[[], NetworkStatus] = NetworkStatus,
         data_observations: Callable[[], dict[str, DataObservation]] = dict,
+        layers: Callable[[], dict[str, LayerUsage]] = dict,
     ) -> None:
         self._path = path
         self._boot_id = boot_id
@@ -46,6 +48,7 @@ class StatusPublisher:
         self._prepared_images = prepared_images
         self._network = network
         self._data_observations = data_observations
+        self._layers = layers
         self._written: MasterStatus | None = None  # without its time
         self._last_at = float("-inf")
         self._timer: asyncio.TimerHandle | None = None
@@ -77,6 +80,7 @@ class StatusPublisher:
             prepared_images=self._prepared_images(),
             network=self._network(),
             data_observations=self._data_observations(),
+            layers=self._layers(),
         )
         if content == self._written:
             return

@@ -10,16 +10,20 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from manor.model.health.snapshot import HealthSnapshot
+from manor.model.health.usage import Reading
 from manor.model.limits import SCHEDULE_AWAITED_S
-from manor.model.names import name_nodes
+from manor.model.names import name_instance, name_nodes, service_of_instance
 from manor.model.responses import Kind, Problem
 from manor.model.views.held_services import has_startable_data, may_start
+from manor.volumes.space import format_size
 
 USAGE_WARNING: Final = 0.90
 USAGE_CRITICAL: Final = 0.97
 CLOCK_SKEW_S: Final = 5.0  # more than a node report can be under way
 CLOCK_CRITICAL_S: Final = 60.0  # signed requests are refused beyond it; also more than the age of a sample
 DRAINED_MS: Final = 86_400_000
+_LAYERS_NAMED_MAX: Final = 3
+_NAMED_LAYER_BYTES_MIN: Final = 32 * 2**20  # an empty layer can take half of this
 CRITICAL_DOMAINS: Final = ("scheduler", "renderer", "disk")
 
 _RELIEVE: Final = "Limit or move what uses most, or add a node. `manor top` lists a project's processes."
@@ -219,14 +223,32 @@ def _resources(snapshot: HealthSnapshot) -> Iterator[Problem]:
             continue
         worst, hosts = max(high), set(_hostnames(snapshot, (reading.node for reading in high)))
         amount = f"{min(worst.value, 1):.0%}{f' of {worst.mountpoint}' if worst.mountpoint else ''} used"
+        message = f"{text} on {name_nodes(hosts)}: {amount}{f' on {worst.node}' if len(hosts) > 1 else ''}"
+        if query == "disk" and (layers := _largest_layers(snapshot, worst)):
+            listed = ", ".join(f"{name_instance(name)} has {format_size(size)}" for size, name in layers)
+            message += f"; in files outside volumes, {listed}"
+            service = service_of_instance(layers[0][1])
+            remedy = (
+                f"Delete those files with `manor exec {service} rm FILE`, or enlarge the disk. "
+                f"`manor scale {service}=0` discards all of them, and `manor start {service}` starts it again."
+            )
         yield snapshot.problem(
             kind,
             "critical" if worst.value >= USAGE_CRITICAL and kind is not Kind.CPU_HIGH else "warning",
-            f"{text} on {name_nodes(hosts)}: {amount}{f' on {worst.node}' if len(hosts) > 1 else ''}",
+            message,
             subject=query,
             nodes=hosts,
             remedy=remedy,
         )
+
+
+def _largest_layers(snapshot: HealthSnapshot, disk: Reading) -> list[tuple[int, str]]:
+    """Return the sizes and instances of the largest writable layers on a disk, largest first."""
+    (host,) = _hostnames(snapshot, [disk.node])
+    report = snapshot.nodes[host].report if host in snapshot.nodes else None
+    layers = report.layers.items() if report is not None else ()
+    sizes = [(layer.bytes, name) for name, layer in layers if layer.disk == disk.mountpoint]
+    return sorted((one for one in sizes if one[0] >= _NAMED_LAYER_BYTES_MIN), reverse=True)[:_LAYERS_NAMED_MAX]
 
 
 def _drained(snapshot: HealthSnapshot) -> Iterator[Problem]:

@@ -62,6 +62,8 @@ def list_instances(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> list[In
             elif (reported := report.instances.get(instance.name)) is None:
                 instances.append(replace(instance, state="pending"))
             else:
+                if (layer := report.layers.get(instance.name)) is not None:
+                    instance = replace(instance, layer_bytes=layer.bytes)
                 instances.append(with_report(instance, reported))
     return instances
 

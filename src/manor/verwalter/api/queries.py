@@ -128,7 +128,7 @@ class QueryHandlers:
     def nodes(self, _request: Request | None = None) -> dict[str, responses.NodeInfo]:
         if _request is None or _request.query.get("brief") != "1":
             return self._nodes()
-        return self._nodes(without=("sandboxes", "instances", "roles", "jobs"))
+        return self._nodes(without=("sandboxes", "instances", "roles", "jobs", "layers"))
 
     def _nodes(self, without: Collection[str] = ()) -> dict[str, responses.NodeInfo]:
         return describe_nodes(list_members(self._node, self._rounds.reports), self.schedule_or_empty(), without)

@@ -313,7 +313,7 @@ class Reporter:
             if was_woken or status != self._status_stamp or now - made_at >= MAKE_EVERY_S:
                 made_at, report = now, self._report()
                 self._deployer.stop_removed_commands(report.commands or ())
-                essence = msgspec.json.encode(msgspec.structs.replace(report, at=0, schedule=None))
+                essence = msgspec.json.encode(msgspec.structs.replace(report, at=0, schedule=None, layers={}))
                 if self._reports.put(report, report.at):
                     self._wake_round("report")
             is_told = await self._tell_leader(report, essence)
@@ -363,6 +363,7 @@ class Reporter:
             routes_generation=0 if status is None else status.routes_generation,
             prepared_images=None if status is None else status.prepared_images,
             data_observations=None if status is None else status.data_observations,
+            layers={} if status is None else status.layers,
             instances=None if self.lithos is None else self._instances(),
             jobs={
                 id: Job(status=job.status, exit=job.exit, last_line=job.last_line, started=job.started, ended=job.ended)

@@ -1,0 +1,12 @@
+"""What a node reports of the writable layers that it keeps."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class LayerUsage(msgspec.Struct, frozen=True, gc=False):
+    """The space that an instance's files outside volumes take on the node, and the mount point of that disk."""
+
+    bytes: int
+    disk: str
