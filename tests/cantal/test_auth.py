@@ -90,14 +90,12 @@ def test_a_bad_key_file_keeps_no_new_token_out(tmp_path: Path, namespace: str) -
     agent = Agent(tmp_path, 1, *flags, host="10.99.0.1", port=22682, namespace=namespace)
     agent.host = "127.0.0.1"
     with running(agent):
-        agent.host = "10.99.0.1"
         token, entry = make_token("eve", "viewer")
         assert _status(agent, "/v1/status", Authorization=f"Bearer {token}") == 401
         key.write_text("no key")
         tokens.write_text(entry)
         agent.signal(signal.SIGHUP)
         wait_until(lambda: _status(agent, "/v1/status", Authorization=f"Bearer {token}") == 200, tolerate=OSError)
-        agent.host = "127.0.0.1"
         assert agent.get("/v1/status")["sealed"] is True
         assert str(key) in agent.log.read_text()
 

@@ -45,7 +45,7 @@ class World:
     def look(self, after_s=0):
         self.now += 1000 * after_s
         placed = {host: {"roles": {"site": {"daemons": {"web-a": {"daemon": "web"}}}}} for host in self.nodes}
-        schedule = Schedule({"roles": {"site": self.site}, "nodes": placed, "state": self.state})
+        schedule = {"roles": {"site": self.site}, "nodes": placed, "state": self.state}
         schedule["network"] = {"ingress": self.routes}
         nodes = describe_nodes(members_of(self.nodes), Schedule(schedule), ["sandboxes"])  # as the monitor does
         instances = list_instances(Schedule(schedule), nodes)
