@@ -63,7 +63,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "deploy": {
         "-d --detach": "use --no-follow to return once the update has started",
-        "--force-recreate --always-recreate-deps": "use `manor restart`",
+        "--force-recreate --always-recreate-deps": "use `manor restart`; `manor scale SERVICE=0` discards its files",
         "--no-recreate": "changed services are always replaced; --dry-run lists them",
         "--no-start": "--dry-run builds without deploying",
         "--scale": "use `manor scale SERVICE=COUNT`",

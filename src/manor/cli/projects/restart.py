@@ -1,4 +1,4 @@
-"""`manor restart`: replace the instances of services, in a rolling update."""
+"""`manor restart`: restart the instances of services, in a rolling update."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _describe_skipped(service: ServiceStatus) -> str:
 
 main = Command(
     "restart",
-    "Replace the instances of services with new ones, in their usual update order.",
+    "Restart services. The instances of a Compose service stop and start in turn, and keep their files.",
     _run,
     _arguments,
     project=True,

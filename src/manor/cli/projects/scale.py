@@ -47,7 +47,7 @@ def _scale(context: Context) -> None:
     view = context.connection.view(needs_leader=True)
     long_running(view, project, names)
     counts = {name: count for name, (_, count) in zip(names, context.options.counts, strict=True)}
-    apply_change(context, Change(read_state(view, project), Wanted(counts=counts)))
+    apply_change(context, Change(read_state(view, project), Wanted(counts=counts, scales=True)))
 
 
 def _stop(context: Context) -> None:
@@ -107,7 +107,8 @@ def _start(context: Context) -> None:
 
 scale = Command(
     "scale",
-    "Set the number of instances of services. It overrides the file, also in later deployments, until SERVICE=auto.",
+    "Set the number of instances of services. It overrides the file, also in later deployments, until SERVICE=auto. "
+    "Removed instances lose their files outside volumes.",
     _scale,
     _scale_arguments,
     project=True,

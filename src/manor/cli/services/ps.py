@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, get_args
 
+from msgspec import UNSET
+
 from manor.cli.develop.local import add_local_option, local_run, print_services, services_of_run
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
@@ -18,6 +20,7 @@ from manor.model.names import name_instance, name_nodes
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState, ServiceStatus
+from manor.volumes.space import format_size
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 _SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE_STUCK)
@@ -26,7 +29,7 @@ _SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE
 def _arguments(parser: Parser) -> None:
     add = parser.add_argument
     add("names", metavar="SERVICE", nargs="*", help="list only these services")
-    add("--instances", action="store_true", help="print a row for each instance")
+    add("--instances", action="store_true", help="print a row for each instance, with its writable layer's size")
     add("--services", "-q", "--quiet", action="store_true", help="print only the names")
     text = "list only services in this state, such as `running` or `failing`; repeatable"
     add("--status", metavar="STATE", action="append", choices=[*get_args(ServiceState), *_DOCKER_STATES], help=text)
@@ -80,12 +83,13 @@ def _run(context: Context) -> None:
                 ago(instance.since),
                 str(instance.restarts),
                 instance.version,
+                format_size(None if instance.layer_bytes is UNSET else instance.layer_bytes),
             )
             for service in services
             for instance in service.instances
         ]
-        rows += [(label(service), run.name, run.node, "running", ago(run.since), "-", "-") for service, run in runs]
-        header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION")
+        rows += [(label(one), run.name, run.node, "running", ago(run.since), "-", "-", "-") for one, run in runs]
+        header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION", "SIZE")
         context.print_listing([instance for service in services for instance in service.instances], header, rows)
     else:
         header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")

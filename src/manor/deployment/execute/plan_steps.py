@@ -37,7 +37,7 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
             finish_migrations(session, plan.project, jobs)
     if any(count != 0 for count in plan.counts.values()):
         wait_for_images(connection, plan.project, plan.counts, session.note)
-    send_counts(connection, plan.project, plan.counts)
+    send_counts(connection, plan.project, plan.counts, removes=plan.removes_instances)
     for service in plan.services_to(Action.RESTART):
         restart_service(connection, plan.project, service, session.note)
         session.display.say(f"{plan.project}/{service} is restarted")

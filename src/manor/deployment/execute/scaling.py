@@ -64,18 +64,23 @@ def _lacks_images(report: NodeReport | None, sandbox: str, images: set[str]) -> 
     return not images <= report.sandboxes[sandbox].images.keys()
 
 
-def send_counts(connection: Connection, project: str, counts: Mapping[str, int | None]) -> None:
-    """Override counts, or with None return to the file's: all or none, if the scheduler can do that."""
+def send_counts(
+    connection: Connection, project: str, counts: Mapping[str, int | None], *, removes: bool = False
+) -> None:
+    """Override counts, or with None return to the file's: all or none, if the scheduler can do that.
+
+    A count of 0 stops a service, whose writable layers stay unless this `removes` its instances.
+    """
     wanted: dict[str, int | str] = {name: "auto" if count is None else count for name, count in counts.items()}
     for name in counts:
         changes.pending(f"{project}/{name}", f"{project}/{name} was not changed")
     if len(counts) > 1 and _scales_atomically(connection, project):
         with _recorded(project, counts):
-            apply_action(connection, Scale(role=project, counts=wanted))
+            apply_action(connection, Scale(role=project, counts=wanted, removes=removes))
         return
     for name, count in counts.items():
         with _recorded(project, {name: count}):
-            apply_action(connection, Scale(role=project, daemon=name, count=wanted[name]))
+            apply_action(connection, Scale(role=project, daemon=name, count=wanted[name], removes=removes))
 
 
 def _scales_atomically(connection: Connection, project: str) -> bool:

@@ -74,7 +74,7 @@ def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
         release = ReleaseStep(replaces=state.version, rollback_to=wanted.rollback_to, settings=settings)
     services += [ServiceStep(Action.STOP, run) for run in wanted.stopped_runs]
     services += [ServiceStep(Action.RUN_JOB, job) for job in wanted.migrations]
-    count_steps = list(_count_steps(state, wanted.counts))
+    count_steps = list(_count_steps(state, wanted))
     done = tuple(step for step in count_steps if step.after == state.manual_counts.get(step.service))
     services += [step for step in count_steps if step not in done]
     services += _restart_steps(state, wanted.restarted)
@@ -224,8 +224,8 @@ def _update_order(state: ProjectState, update: RoleRound, service: str) -> Order
     return Order.STOP_FIRST if stops_first(update, service) else Order.OVERLAP
 
 
-def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Iterator[ServiceStep]:
-    for service, count in counts.items():
+def _count_steps(state: ProjectState, wanted: Wanted) -> Iterator[ServiceStep]:
+    for service, count in wanted.counts.items():
         database = state.databases.get(service)
         is_shared = database is not None and not database.startswith("/")  # a host path is each node's own
         if is_shared and (count or 0) > 1:
@@ -235,7 +235,7 @@ def _count_steps(state: ProjectState, counts: Mapping[str, int | None]) -> Itera
         if count is None:
             action = Action.START if manual_count == 0 else Action.RESET_COUNT
         elif count == 0:
-            action = Action.STOP
+            action = Action.SCALE if wanted.scales else Action.STOP
         elif count == instances:
             action = Action.HOLD_COUNT
         else:

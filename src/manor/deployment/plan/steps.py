@@ -31,6 +31,7 @@ class Wanted(Struct, frozen=True, kw_only=True):
     hazards: tuple[str, ...] = ()  # of the new release, as far as only its source shows them
     may_start_empty: tuple[str, ...] = ()  # services whose data the user gives up
     counts: Mapping[str, int | None] = {}  # None: the file's count
+    scales: bool = False  # a count of 0 removes the instances, instead of stopping them
     restarted: tuple[str, ...] = ()
     migrations: tuple[str, ...] = ()  # of the running release, to run again
     stopped_runs: tuple[str, ...] = ()  # jobs and one-off containers
@@ -172,6 +173,12 @@ class Plan(Struct, frozen=True):
     def counts(self) -> dict[str, int | None]:
         """The counts to set, with those that seem set: only the leader knows, and repeating one is harmless."""
         return {step.service: step.after for step in (*self.services, *self.done_services) if step.sets_count}
+
+    @property
+    def removes_instances(self) -> bool:
+        """Whether it scales a service to 0, which unlike a stop discards its writable layers."""
+        steps = (*self.services, *self.done_services)
+        return any(step.sets_count and step.action is Action.SCALE and step.after == 0 for step in steps)
 
     def services_to(self, action: Action) -> list[str]:
         return [step.service for step in self.services if step.action is action]
