@@ -79,6 +79,7 @@ def test_a_cycle_of_builds_is_refused_and_an_image_may_extend_its_own_published_
         ("tty: true", "sleep infinity"),
         ("logging: {driver: gelf}", "forward them"),
         ("logging: {driver: json-file, options: {max-size: 1m}}", None),
+        ("logging: {driver: none}", None),
         ("mem_swappiness: 0", "only `mem_limit`"),
         ("depends_on: {db: {condition: service_started, restart: true}}", None),
         ("links: [db]", None),
@@ -138,3 +139,10 @@ def test_a_base_that_only_an_inactive_service_builds_is_named(tmp_path):
 def test_a_job_that_would_run_otherwise_than_its_file_says_is_a_hazard(tmp_path, keys, remedy):
     compiled = Compiled(tmp_path, f"services: {{clean: {{image: app, x-manor: {{schedule: '@daily'}}, {keys}}}}}")
     assert remedy in compiled.hazards if remedy else not compiled.hazards
+
+
+@pytest.mark.parametrize(("driver", "is_discarded", "container_format"), [("none", True, 5), ("local", False, 4)])
+def test_only_the_logging_driver_none_discards_output(tmp_path, driver, is_discarded, container_format):
+    compiled = Compiled(tmp_path, json.dumps({"services": {"app": {"image": "app", "logging": {"driver": driver}}}}))
+    assert compiled.native.configs["app"].discard_output is is_discarded
+    assert compiled.native.spec.container_format == container_format

@@ -7,7 +7,7 @@ changes. The output is checked with the tools' own schemas, whose errors are rep
 from __future__ import annotations
 
 import graphlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -47,6 +47,7 @@ RELEASE_FILE: Final = "release.yaml"
 SERVICES_MAX: Final = 200
 NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
 SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
+_USUAL_CONTAINER_FORMAT: Final = 4
 
 _SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, where the names differ
     "add-capabilities": "cap_add",
@@ -146,7 +147,7 @@ def compile_release(project: Project, target: Target, diagnostics: Diagnostics) 
         daemons=daemons,
         commands={process.name: process.record for process in processes if process.is_command},
         project=ProjectSection(name=str(project.name), kind="compose", mounts=native.sources.records()),
-        container_format=CONTAINER_FORMAT,
+        container_format=_container_format(native.configs.values()),
         encrypted=dict(target.ciphertexts),
         external_volumes=recorded_external_volumes(project, target.external_volumes),
     )
@@ -282,6 +283,11 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
     record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
     return [*processes, _Process(service.name, service.is_command, record, declaration)]
+
+
+def _container_format(configs: Iterable[ContainerConfig]) -> int:
+    """Return the format that nodes must read. A project that uses no newer option keeps the release that it has."""
+    return CONTAINER_FORMAT if any(config.discard_output for config in configs) else _USUAL_CONTAINER_FORMAT
 
 
 def _add_config(native: CompiledProject, service: Service, config: Data) -> None:

@@ -72,6 +72,7 @@ def container_config(service: Service, volumes: dict[str, Tagged]) -> Data:
     options = {
         **process_options(service),
         "writable-root": False if spec.read_only else None,
+        "discard-output": spec.logging.driver == "none" or None,
         "kill-timeout": spec.stop_grace_period,
         "memory-limit": limits.memory,
         "cpu-quota": limits.cpus,

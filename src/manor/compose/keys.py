@@ -125,7 +125,7 @@ _WARNED: Final = {
 }
 _HAZARDS: Final = {
     "security_opt": "remove the profile to run with only the sandbox's seccomp filter, and no AppArmor or SELinux",
-    "logging.driver": "remove it to keep the logs on the nodes, in /var/log/lithos, and forward them from there",
+    "logging.driver": "only `none` applies; remove it to keep the logs in /var/log/lithos, and forward them from there",
     "build.no_cache_filter": "write `no_cache: true` instead, or remove it and change an `ARG` of that stage",
     "build.extra_hosts": "pass the address in `build.args` instead",
     "build.network": "remove it to build in the builder's own network, which reaches the internet",

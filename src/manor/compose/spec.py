@@ -166,6 +166,10 @@ class Deploy(_Section, frozen=True, kw_only=True):
     restart_policy: RestartPolicy = RestartPolicy()
 
 
+class Logging(_Section, frozen=True, kw_only=True):
+    driver: str = ""
+
+
 class ServiceSpec(_Section, frozen=True, kw_only=True):
     """One service. `env_file` is already part of `environment`."""
 
@@ -208,6 +212,7 @@ class ServiceSpec(_Section, frozen=True, kw_only=True):
     secrets: list[FileUse] = []
     configs: list[FileUse] = []
     read_only: bool = False
+    logging: Logging = Logging()
 
     cap_add: list[str] = []
     security_opt: list[str] = []

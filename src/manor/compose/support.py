@@ -27,7 +27,7 @@ _ALREADY_SO: Final = {
     "runtime": ("runc", "crun"),
     "isolation": ("default",),
     "deploy.endpoint_mode": ("vip",),
-    "logging.driver": ("json-file", "local", "journald"),
+    "logging.driver": ("json-file", "local", "journald", "none"),
     "build.network": ("default",),
 }
 _HARMLESS_SECURITY_OPTION: Final = re.compile("label[:=]disable|apparmor[:=]unconfined")

@@ -21,7 +21,7 @@ from manor.volumes.stores import Store
 from manor.volumes.unsaved import KilledServer
 
 REPORT_BYTES_MAX: Final = 256 * 1024
-CONTAINER_FORMAT: Final = 4  # docs/internals/formats.md says what each has added
+CONTAINER_FORMAT: Final = 5  # docs/internals/formats.md says what each has added
 INGRESS_FORMAT: Final = 3  # 2 has routes in the long form, and 3 their `compress`
 STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 ENDED: Final = ("done", "failed", "unknown")  # the statuses of a job that no longer runs

@@ -407,6 +407,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
     normal_exit_codes: tuple[Annotated[int, Range(0, 255)], ...] = ()
     restart_process_only: bool = False
     interactive: bool = False
+    discard_output: bool = False
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
         if self.secret_environ and self.secret_environ_file is not None:

@@ -24,7 +24,7 @@ from manor.container import seccomp, seccomp_allowlist
 from manor.container.launch import Container, LaunchFailed, LaunchOptions
 from manor.container.launch import launch as launch_container
 from manor.kernel import cgroups, namespaces, process
-from manor.kernel.files import remove_tree
+from manor.kernel.files import closing_fd, remove_tree
 from manor.kernel.low_ports import allow_low_ports
 from manor.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.databases.commands import Command, commands_run_by
@@ -549,6 +549,8 @@ def _piped_stdio(
     are two only to tee to two different files.
     """
     tees: tuple[int | None, ...] = (None,) if not request.tee else (1,) if os.path.sameopenfile(1, 2) else (1, 2)
+    if request.instance.container.discard_output:
+        output = opened.enter_context(closing_fd(os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)))
     ends = []
     for tee in tees:
         reading, writing = os.pipe()
