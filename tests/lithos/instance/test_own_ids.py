@@ -10,6 +10,7 @@ import pytest
 
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.delivery.hard_links import LINKS_FILE
+from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.kernel import mounts
 from manor.kernel.files import closing_fd
 from manor.lithos.errors import StartRefused
@@ -83,7 +84,7 @@ def test_root_can_add_a_log_socket_to_dev_but_change_nothing_there(machine, imag
     done; true"""
     options = "writable-root: true\nnetworks: [default]"
     assert run(machine, script, options) == ["arrived"]
-    assert run(machine, "test -e /dev/log || echo private", options) == ["private"]
+    assert run(machine, "test -e /dev/log || stat -c '%a %u:%g' /.dockerenv", options) == ["755 0:0"]
 
 
 def test_a_tmpfs_belongs_to_root_or_to_the_user_that_it_names(machine, image):
@@ -311,3 +312,20 @@ def test_interrupted_seeding_of_a_shared_empty_volume_is_finished(tmp_path, monk
             data_volumes.ensure_volume(place, seed, 0)
         data_volumes.ensure_volume(place, seed, 0)
     assert (sorted(os.listdir(place.path)), os.stat(place.path).st_ino) == (["a", "b", "c"], inode)
+
+
+def test_a_hidden_file_shows_the_one_that_it_covers_in_a_lower_layer(machine, image):
+    base, middle = (machine.image(f"shop/{name}") for name in ("base", "middle"))
+    for name in ("job", "deleted"):
+        (base / f"config/{name}.yaml").write_text("the image's own\n")
+    (base / ATTRIBUTES_FILE).write_text("640 5:6 config/job.yaml\n")
+    (middle / LAYER_FILE).write_bytes(bytes(LayerFile(("base",), frozenset([b"config/deleted.yaml"]))))
+    (image / LAYER_FILE).write_bytes(bytes(LayerFile(("base", "middle"))))
+    script = "ls /config; stat -c '%a %u:%g' /config/job.yaml; cat /config/job.yaml"
+    hidden = "hidden-files: [/config/job.yaml, /config/deleted.yaml]"
+    assert run(machine, script, hidden) == ["job.yaml", "640 5:6", "the image's own"]
+
+
+def test_discarded_output_reaches_an_attached_user_but_no_log(machine, image):
+    assert run(machine, "echo $((6 * 7))00", "discard-output: true") == ["4200"]
+    assert "Starting" in machine.output() and not machine.said("4200")

@@ -18,7 +18,6 @@ from manor.delivery.releases import without_mounts
 from manor.deployment.assemble.architectures import record_if_rebuilt
 from manor.deployment.assemble.assets import suggest_assets
 from manor.deployment.assemble.databases import database_mounts, find_start_first_databases
-from manor.deployment.assemble.hidden_files import find_hidden_files
 from manor.deployment.assemble.image_files import ReadFiles, read_image_files
 from manor.deployment.assemble.shipped_notices import counted_mounts
 from manor.deployment.assemble.start_times import base_digest, may_start_slowly, up_timeout
@@ -64,7 +63,7 @@ def finish_release(
         spec = spec.with_update_order(database, None)
     spec = record_if_rebuilt(spec, running, node_architectures)
     release, notices = suggest_assets(_with_base_images(release.with_spec(spec), running), running)
-    return release, [*warnings.values(), *find_hidden_files(release), *notices]
+    return release, [*warnings.values(), *notices]
 
 
 def finish_native(release: BuiltRelease) -> BuiltRelease:

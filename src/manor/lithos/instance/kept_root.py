@@ -90,7 +90,7 @@ def _build(instance: Instance, file: Path, layers: Sequence[Layer], sources: byt
     top, *below = layers
     mount_overlay(top.image, first_id, top.attributes, changes, below)
     if _SOURCES not in os.listxattr(ROOT):  # later, such a file would be the service's own
-        hide_files(instance, is_layered=bool(below))
+        hide_files(instance, below)
     os.setxattr(ROOT, _SOURCES, sources)
     return mounts.detached_clone(Path(ROOT))
 

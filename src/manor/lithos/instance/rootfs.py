@@ -12,6 +12,7 @@ import errno
 import functools
 import os
 import posixpath
+import shutil
 import stat
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -84,7 +85,7 @@ def assemble_rootfs(
     if kept_root is None:
         top, *below = layers
         mount_overlay(top.image, first_id, top.attributes, _mount_changes(instance, stage), below)
-        hide_files(instance, is_layered=bool(below))
+        hide_files(instance, below)
     else:
         os.mkdir(ROOT)
         mounts.bind(kept_root, ROOT, recursive=False)
@@ -93,7 +94,7 @@ def assemble_rootfs(
         root = _Root(fd, first_id, instance.volumes)
         root.make_system_directories()
         if instance.container.networks:
-            root.link_mount_table()
+            root.add_docker_files()
         in_image = {}
         for volume in sorted(instance.volumes, key=_has_subpath):  # before any mount hides a part of the image
             root.seed(volume, instance)
@@ -140,12 +141,35 @@ def enter_stage(stage: Path, instance: Instance) -> None:
     os.umask(0o022)  # of this thread only
 
 
-def hide_files(instance: Instance, *, is_layered: bool) -> None:
-    """Delete manor's own files from a new overlay."""
+def hide_files(instance: Instance, below: Sequence[Layer]) -> None:
+    """Delete manor's own files from a new overlay, and put back what they cover in the lower layers."""
+    hidden = instance.container.hidden_files
     with closing_fd(os.open(ROOT, os.O_PATH)) as root:
-        for path in (*instance.container.hidden_files, *(LISTINGS if is_layered else ())):
+        for path in (*hidden, *(LISTINGS if below else ())):
             with contextlib.suppress(OSError), open_parent_inside(root, path) as (parent, name):
                 os.unlink(name, dir_fd=parent)
+        if covered := [path for path in hidden if any(os.path.lexists(f"{layer.image}{path}") for layer in below)]:
+            _copy_from_layers(covered, below, root, instance.identity.uid_map[0].outside)
+
+
+def _copy_from_layers(paths: Sequence[str], layers: Sequence[Layer], root: int, first_id: int) -> None:
+    """Copy files into a root, as an overlay of these layers shows them. A higher one may have deleted any of them."""
+    top, *below = layers
+    os.mkdir("below")
+    with contextlib.chdir("below"):
+        mount_overlay(top.image, first_id, top.attributes, below=below)
+        with closing_fd(os.open(ROOT, os.O_PATH)) as lower_root:
+            for path in paths:
+                with (
+                    contextlib.suppress(FileNotFoundError, NotADirectoryError),
+                    open_parent_inside(lower_root, path) as (lower_parent, name),
+                    open_parent_inside(root, path) as (parent, _),
+                ):
+                    source, copy = (f"/proc/self/fd/{directory}/{name}" for directory in (lower_parent, parent))
+                    owner = os.lstat(source)
+                    if stat.S_ISREG(owner.st_mode) or stat.S_ISLNK(owner.st_mode):
+                        shutil.copy2(source, copy, follow_symlinks=False)
+                        os.lchown(copy, owner.st_uid, owner.st_gid)
 
 
 def log_layer_in_memory(instance: Instance, error: OSError) -> None:
@@ -240,8 +264,11 @@ class _Root:
                 os.unlink(name, dir_fd=self._fd)
             os.mkdir(name, dir_fd=self._fd)
 
-    def link_mount_table(self) -> None:
-        """Add /etc/mtab, as Docker does, unless the image has one or no /etc."""
+    def add_docker_files(self) -> None:
+        """Add /etc/mtab and /.dockerenv, as Docker does. By the second, programs tell that they are in a container."""
+        with contextlib.suppress(OSError):
+            os.mknod(".dockerenv", stat.S_IFREG | 0o755, dir_fd=self._fd)
+            os.chown(".dockerenv", self._first_id, self._first_id, dir_fd=self._fd)
         with contextlib.suppress(OSError), open_parent_inside(self._fd, "/etc/mtab") as (parent, name):
             os.symlink("/proc/mounts", name, dir_fd=parent)
             os.chown(name, self._first_id, self._first_id, dir_fd=parent, follow_symlinks=False)
