@@ -1,7 +1,8 @@
 """Restart latency after SIGKILL under lithos, supervisord, runit and s6, beside `runc run` and an `exec` probe.
 
 Each supervisor runs the same sleeper, which reports its start through a pipe. It is killed only after any restart
-backoff has passed. lithos creates a new container, or with `restart-process-only` forks in the existing one.
+backoff has passed. lithos creates a new container, or with `restart-process-only` forks in the existing one. A Compose
+service's container also has its own ids and a kept writable layer.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ def run(size: Size) -> Iterable[Row]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="manor-bench-"))).resolve()
         directory.chmod(0o755)  # lithos' sleepers are not root
         kept = [*stack.enter_context(under_lithos(directory / "lithos"))]
+        kept += stack.enter_context(under_lithos(directory / f"{directory.name}-compose/lithos", like_compose=True))
         there = []
         for name, (program, keep) in supervisors.items():
             if program is not None:
@@ -54,11 +56,12 @@ def run(size: Size) -> Iterable[Row]:
             there.append(RUNC)
             works.append(partial(seconds, runc_run(runc, directory)))
         works.insert(0, partial(seconds, exec_probe(directory / "lithos")))
-        probe_s, ours_s, process_s, *peers_s = in_turn(runs, *works)
+        probe_s, ours_s, process_s, compose_s, *peers_s = in_turn(runs, *works)
     peers = dict(zip(there, peers_s, strict=True))
     for what, own_s, at_most in (
         ("from SIGKILL until the successor runs", ours_s, NEW_AT_MOST),
         ("the same, restart-process-only", process_s, SAME_AT_MOST),
+        ("the same, with a kept writable layer", compose_s, NEW_AT_MOST),
         (PROBE, probe_s, PROBE_AT_MOST),
     ):
         if not peers:
@@ -106,16 +109,17 @@ class KeptSleeper:
 
 
 @contextlib.contextmanager
-def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
-    """Two sleepers: one restarts in a new container, the other restarts only its process."""
-    sleepers = {name: KeptSleeper(directory / "data" / name, seen_as=Path("/data", name)) for name in ("new", "same")}
+def under_lithos(directory: Path, *, like_compose: bool = False) -> Iterator[list[KeptSleeper]]:
+    """One sleeper that restarts in a new container and, unless `like_compose`, one that restarts only its process."""
+    names = ("new",) if like_compose else ("new", "same")
+    sleepers = {name: KeptSleeper(directory / "data" / name, seen_as=Path("/data", name)) for name in names}
     configs = {}
     for name, sleeper in sleepers.items():
         configs[name] = (
             f"executable: /bin/sh\narguments: [-c, {json.dumps(sleeper.script)}]\n"
             f"restart-timeout: {LIVED_S - 0.1}\nvolumes: {{/data: !Persistent {{path: /data}}}}\n"
             f"restart-process-only: {json.dumps(name == 'same')}\n"
-        )
+        ) + "writable-root: true\nwritable-root-on-disk: true\n" * like_compose
     status = directory / "run/status.json"
 
     def instance_pid(name: str, before: int) -> int | None:
@@ -129,7 +133,7 @@ def under_lithos(directory: Path) -> Iterator[list[KeptSleeper]]:
 
     for name, sleeper in sleepers.items():
         sleeper.find_pid = partial(find_pid, name, sleeper)
-    with master(directory, configs, instances=1):
+    with master(directory, configs, instances=1, own_ids=like_compose):
         for sleeper in sleepers.values():
             sleeper.wait_begun()
         yield [*sleepers.values()]
@@ -142,23 +146,26 @@ def master(
     directory: Path, configs: Mapping[str, str], *, instances: int, own_ids: bool = False, output_count: int = 5
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Run lithos_tree with one image that holds these container configs. `data` is writable for them."""
+    cgroup = f"{directory.parent.name}.slice"
     documents = {
         "master": {
             "runtime-dir": str(directory / "run"),
             "log-dir": str(directory / "log"),
-            "cgroup-name": f"{directory.parent.name}.slice",
+            "cgroup-name": cgroup,
         },
         "sandboxes/bench": {
             "image-dir": str(directory / "images"),
             "allow-users": ["1-100"],
             "default-user": 1,
             "own-ids": own_ids,
+            "volumes-dir": str(directory / "volumes"),
             "output-count": output_count,
             "allow-groups": ["0-100"],
             "writable-paths": {"/data": str(directory / "data")},
         },
         "processes/bench": {
-            name: {"image": "tiny", "config": f"/config/{name}.yaml", "instances": instances} for name in configs
+            name: {"image": "tiny", "config": f"/config/{name}.yaml", "instances": instances, "keep-layers": instances}
+            for name in configs
         },
     }
     for path, document in documents.items():
@@ -178,8 +185,8 @@ def master(
     finally:
         # A master that stopped cleanly has left neither.
         with contextlib.suppress(OSError):
-            cgroups.kill_all(f"/{directory.parent.name}.slice")
-            cgroups.remove(f"/{directory.parent.name}.slice")
+            cgroups.kill_all(f"/{cgroup}")
+            cgroups.remove(f"/{cgroup}")
 
 
 def exec_probe(directory: Path) -> Callable[[], object]:

@@ -2,9 +2,6 @@
 # or the first words of a list item below it. The comments give the reasons.
 
 Everywhere:
-  "Files written outside volumes":
-    # Every start is a new container, which may be on another node.
-    - "re*/state/writable-layer"
   "A service's name resolves to one address":
     # Clients cache addresses, and would lose requests in a rolling update.
     - "start/client/dns-addresses"
@@ -66,9 +63,6 @@ Files, mounts and limits on a cluster:
     # `noexec` breaks programs that unpack a library there, and does not protect the node.
     - "*:noexec:/dev/shm"
     - "*:noexec:/run"
-  "There is no `/.dockerenv`":
-    # It is Docker's own marker.
-    - "*:/.dockerenv"
   "manor adds the directories `/config` and `/work`":
     # manor's build and its init use them.
     - "*:/config"
@@ -107,6 +101,9 @@ Files, mounts and limits on a cluster:
     - "*:limit:core-file-size"
 
 Under `manor up`:
+  "Files written outside volumes":
+    # Every start is a new container, on an image that is rebuilt whenever an input has changed.
+    - "re*/state/writable-layer"
   "Limits, `ulimits`, capabilities and `read_only`":
     # It runs without root, and without a cgroup of its own.
     - "start/limited*/memory"

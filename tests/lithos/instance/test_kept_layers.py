@@ -1,5 +1,6 @@
 """Writable layers that outlive their containers, under a real master."""
 
+import contextlib
 import json
 import os
 import shutil
@@ -9,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from manor.cantal.sources.container_images import Image, measure_writable_layer
 from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.kernel import mounts
 from tests.lithos.machine import shell
 from tests.waiting import wait_until
 
@@ -160,13 +163,18 @@ def test_surplus_layers_go_also_if_no_master_saw_the_change_but_not_after_a_conf
     wait_until_freed(machine)
 
 
+@pytest.mark.slow
 def test_deleted_files_return_their_space_to_the_node(machine):
     start(machine, web=entry())
     (file,) = layer_files(machine)
     with open(root_of(machine, "web.0") / "big", "wb") as big:
         big.write(b"x" * 40 * MIB)
         os.fsync(big.fileno())
-    assert file.stat().st_blocks * 512 > 40 * MIB
+    wait_until(lambda: machine.status().layers["shop/web.0"].bytes > 40 * MIB, "the size", tolerate=KeyError)
+    device = root_of(machine, "web.0").stat().st_dev
+    image = Image("overlay", f"{os.major(device)}:{os.minor(device)}")
+    usage = measure_writable_layer(Path("/proc"), image, [os.getpid(), machine.pid("shop/web.0")])
+    assert 40 * MIB <= (usage.f_blocks - usage.f_bfree) * usage.f_frsize < 41 * MIB
     (root_of(machine, "web.0") / "big").unlink()
     wait_until(lambda: file.stat().st_blocks * 512 < 10 * MIB, "the file to shrink")
 
@@ -202,3 +210,36 @@ def test_without_keep_layers_each_start_is_fresh(machine):
     wait_until(lambda: machine.instances()["shop/web.0"].restarts == 1, machine.describe)
     wait_for_starts(machine, "web.0", "web.0")
     assert layer_files(machine) == []
+
+
+def test_a_layer_that_has_filled_its_disk_is_repaired_by_a_restart_and_freed_by_its_removal(machine):
+    disk = machine.root / "volumes"
+    disk.mkdir()
+    mounts.mount("small", disk, "tmpfs", 0, "size=48m")
+    start(machine, web=entry())
+    wait_for_starts(machine, "web.0", "web.0")
+    subprocess.run(["sync", "--file-system", root_of(machine, "web.0")], check=True)
+    (disk / "filler").write_bytes(b"x" * 30 * MIB)
+    with pytest.raises(OSError), open(root_of(machine, "web.0") / "big", "wb") as big:
+        big.write(b"x" * 30 * MIB)
+        os.fsync(big.fileno())
+    with contextlib.suppress(OSError):
+        (root_of(machine, "web.0") / "other").mkdir()
+    subprocess.run(["sync", "--file-system", root_of(machine, "web.0")], check=False)
+    (disk / "filler").unlink()
+    os.kill(machine.pid("shop/web.0"), signal.SIGKILL)
+    wait_for_starts(machine, "web.0", "web.0", "web.0")
+    switch(machine)
+    wait_until_freed(machine)
+    assert shutil.disk_usage(disk).used < MIB
+
+
+def test_a_layer_that_cannot_be_stored_still_survives_a_crash(machine):
+    disk = machine.root / "volumes"
+    disk.mkdir()
+    mounts.mount("full", disk, "tmpfs", 0, "size=4k")
+    start(machine, web=entry())
+    wait_for_starts(machine, "web.0", "web.0")
+    os.kill(machine.pid("shop/web.0"), signal.SIGKILL)
+    wait_for_starts(machine, "web.0", "web.0", "web.0")
+    assert "is in memory" in machine.log()
