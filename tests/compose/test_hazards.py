@@ -44,6 +44,11 @@ def check(tmp_path, monkeypatch, capsys):
         ("build: {dockerfile_inline: FROM a, network: %s}", "none", "host"),
         ("build: {dockerfile_inline: FROM a, %s}", "no_cache_filter: [a]", "no_cache: true"),
         ("build: {dockerfile_inline: FROM a, %s}", "extra_hosts: ['pypi=10.0.0.1']", "args: [INDEX=10.0.0.1]"),
+        (
+            "volumes: [{type: bind, source: ., target: /a, read_only: true, bind: {recursive: %s}}]",
+            "disabled",
+            "enabled",
+        ),
         ("cap_add: [%s]", "NET_ADMIN", "NET_RAW"),
         ("pull_policy: %s", "never", "missing"),
         ("pre_stop: [{command: flush, %s}]", "privileged: true", "user: root"),

@@ -105,7 +105,7 @@ def test_warnings_without_a_handler_are_logged_once(caplog):
     for _ in range(2):
         read("anything: 7.20", VERWALTER)
     [message] = caplog.messages
-    assert message.startswith("f.yaml:1:11: warning: `7.20` is read as the number 7.2")
+    assert message.startswith("warning: f.yaml:1:11: `7.20` is read as the number 7.2")
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,11 @@ from manor.config.errors import ConfigError
 from manor.config.loader import load_data
 from manor.deployment.assemble.admission import admit_releases
 from manor.deployment.assemble.from_images import release_of
+from manor.deployment.assemble.sandbox_check import check_default_sandbox
 from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.release import DeployFailed
+from manor.findings import Severity
 from manor.lithos.formats.default_sandbox import DefaultSandbox
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.model.rules.releases import declared_role
@@ -44,6 +46,14 @@ def declare(release, default=ENABLED, **present):
     cluster = SimpleNamespace(get=decoding(lambda path: responses.get(path, {})))
     (release,) = admit_releases(cluster, [release], Review(print))
     return release.metadata.get("role")
+
+
+@pytest.mark.parametrize(("volume", "hazards"), [("!Volume {}", 1), ("!Volume {name: files}", 0), ("!RootDir {}", 0)])
+def test_an_anonymous_volume_of_a_native_daemon_is_a_hazard(tmp_path, volume, hazards):
+    release = assemble(tmp_path, web=f"volumes: {{/files: {volume}}}")
+    cluster = SimpleNamespace(get=decoding({"/v1/default-sandbox": ENABLED}.get))
+    found = [finding.severity for finding in check_default_sandbox(cluster, release)]
+    assert found == [Severity.HAZARD] * hazards
 
 
 def test_volumes_and_ports_come_from_the_images(tmp_path):

@@ -96,8 +96,8 @@ def check_usage(service: Service) -> None:
             service.error(("x-manor", key), f"unknown key `{key}`; {suggest(key, EXTENSIONS)}")
     for index, mount in enumerate(service.data.get("volumes") or ()):
         if mount.get("bind", {}).get("recursive", "enabled") != "enabled":
-            remedy = "mount a directory that has no other file system below it"
-            service.warn(("volumes", index, "bind", "recursive"), f"`recursive` is ignored; {remedy}")
+            remedy = "remove it, and mount a directory that has no other file system below it"
+            service.hazard(("volumes", index, "bind", "recursive"), "`recursive` is ignored", remedy)
     for name, value in service.spec.variables.items():
         if PASSWORD_NAME.search(name) and getattr(value, "literal", False) and value[3:]:
             remedy = service.project.advise_setting(name)

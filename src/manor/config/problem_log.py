@@ -14,7 +14,7 @@ def log_warning(problem: Problem) -> None:
     """The default warning handler. In a command that has not configured logging, this prints to stderr."""
     import logging
 
-    logging.getLogger("manor.config").warning("%s", problem._replace(kind="warning"))
+    logging.getLogger("manor.config").warning("warning: %s", problem._replace(kind=None))
 
 
 class ParseAborted(Exception):

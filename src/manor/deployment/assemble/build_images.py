@@ -79,7 +79,8 @@ class BuildOutput:
         self.last_lines.append(line)
         # A warning may be why the release will not start.
         if warning := _WARNING.search(line):
-            self._display.say(warning_line(line[warning.end() :]))
+            container = line[: warning.start()].strip("[] ")
+            self._display.say(warning_line(line[warning.end() :], at=container or None))
         elif not self.is_built:
             self.progress.show(line, Activity.parse(line, self._labels))
 

@@ -41,6 +41,10 @@ def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:
     for service in plan.services_to(Action.RESTART):
         restart_service(connection, plan.project, service, session.note)
         session.display.say(f"{plan.project}/{service} is restarted")
+    for service in plan.services_to(Action.REPLACE) if plan.release is None else ():
+        name = f"{plan.project}/{service}"
+        changes.made(name, f"{name} is restarted")
+        session.display.say(f"{name} is restarted, because its dependency is")
 
 
 def _roll_back(session: Session, plan: Plan, step: ReleaseStep, options: ChangeOptions) -> None:

@@ -77,8 +77,7 @@ def pull_into_engine(name: str, architecture: str | None, *, refresh: bool) -> N
         result = _docker("pull", "--quiet", f"--platform=linux/{wanted}", "--", name)
         if result.returncode:
             problem = f"`docker pull` failed: {_last_line(result.stderr)}"
-            # That store also gives a digest to what was never pushed. Any other failure must not leave a stale image.
-            if not (is_present and exports_layouts() and re.search("not found|does not exist", problem)):
+            if not (is_present and exports_layouts()):  # that store also gives a digest to what was never pushed
                 raise PreparationError(problem)
             warn(f"{problem}; using the `{name}` that Docker has")
 
