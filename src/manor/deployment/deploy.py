@@ -26,6 +26,7 @@ from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
+from manor.deployment.plan.shipped_conflicts import check_shipped_conflicts
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
 from manor.deployment.release import BuiltRelease, Overtaken
@@ -84,6 +85,7 @@ def _deploy(
         # Plan.
         changes = [_compare(connection, release, provenance, options) for release in releases]
         review.report(data.check_logins(changes))
+        review.report(check_shipped_conflicts(connection.agent, changes))
         plans = make_plans(connection, changes, options)
         if any(plan.release is not None for plan in plans):
             review.report(check_uncommitted(provenance))

@@ -53,7 +53,7 @@ from manor.lithos.formats.sandbox import (
     default_sandbox_problems,
 )
 from manor.lithos.formats.service_map_file import standby_path
-from manor.lithos.formats.shipped_updates import ShippedUpdate, read_shipped_updates
+from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate, read_shipped_updates
 from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
 from manor.model.limits import SCHEDULE_AWAITED_S
 from manor.model.names import is_plain_name
@@ -113,6 +113,7 @@ __all__ = [
     "ScheduledDaemon",
     "Service",
     "ServiceMap",
+    "ShippedFiles",
     "ShippedUpdate",
     "Written",
     "active_sandbox_names",

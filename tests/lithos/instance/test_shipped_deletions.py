@@ -1,12 +1,14 @@
 """Who deletes a file in a written directory: the service or a commit, but not a checkout that lacks it."""
 
+import hashlib
+import itertools
 import os
 
 import pytest
 
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.lithos.formats.tracked_files import format_tracked
-from manor.lithos.instance.shipped_volumes import _check, _User
+from manor.lithos.instance.shipped_volumes import _check, _User, predict_update
 from manor.volumes.disk.volume import Volume, unpack
 from tests.lithos.instance.test_shipped_files import Site, no_flushes, read, write  # noqa: F401 (a fixture)
 
@@ -45,6 +47,26 @@ def copy_of(request, tmp_path):
         return other
 
     return copy
+
+
+@pytest.mark.parametrize("tracked", [False, True])
+def test_a_node_predicts_exactly_what_an_update_skips(node, tracked):
+    """Each file has another combination of what was shipped, what the service has left, and what comes now."""
+    cases = itertools.product([None, b"old"], [None, b"old", b"new", b"edited"], [None, b"old", b"new"], ["", ".db"])
+    versions = {f"{number}{suffix}": contents for number, (*contents, suffix) in enumerate(cases)}
+    before, present, wanted = ({path: one[at] for path, one in versions.items() if one[at]} for at in range(3))
+    listing = {path: (len(content), hashlib.sha256(content).hexdigest()) for path, content in wanted.items()}
+    assert predict_update(node.volume.named, listing) is None
+    node.deploy(before, before if tracked else ())
+    assert predict_update(node.volume.named, listing) is None
+    for path in before.keys() - present.keys():
+        (node.top / path).unlink()
+    write(node.top, present)
+    predicted = predict_update(node.volume.named, listing)
+    assert read(node.top) == present
+    update = node.deploy(wanted)
+    assert (predicted.conflicts, predicted.databases) == (update.conflicts, update.databases)
+    assert len([path for path in update.conflicts if not path.endswith(".db")]) == 6 + 2 * tracked
 
 
 def test_private_modes_follow_the_checkout_and_stay_on_a_file_that_it_lacks(node):

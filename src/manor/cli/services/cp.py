@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
@@ -23,6 +24,12 @@ from manor.deployment.runs.one_off import deployed_setup, plan_one_off
 from manor.model.role_state import Setup
 
 Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it
+
+# tar would unlink a file that is mounted by itself, which the kernel refuses.
+_MOUNTED_FILE: Final = 3
+_KIND_OF_TARGET: Final = f"""test -d "$0" && exit
+while read -r _ _ _ _ place _; do [ "$place" != "$0" ] || exit {_MOUNTED_FILE}; done < /proc/self/mountinfo
+exit 1"""
 
 
 class CopyFailed(ManorError):
@@ -122,7 +129,12 @@ def upload(inside: Inside, source: str, target: str) -> None:
     os.lstat(source)
     directory = target
     name = posixpath.basename(source.rstrip("/"))
-    if subprocess.run(inside(["sh", "-c", 'test -d "$0"', target]), stdin=subprocess.DEVNULL).returncode != 0:
+    kind = subprocess.run(inside(["sh", "-c", _KIND_OF_TARGET, target]), stdin=subprocess.DEVNULL).returncode
+    if kind == _MOUNTED_FILE and os.path.isfile(source):
+        with open(source, "rb") as file:
+            _check(subprocess.run(inside(["sh", "-c", 'cat > "$0"', target]), stdin=file).returncode)
+        return
+    if kind != 0:
         if target.endswith("/") and not os.path.isdir(source):
             raise ManorError(f"the container has no directory {target}")
         directory, name = posixpath.split(target.rstrip("/"))

@@ -13,6 +13,8 @@ from manor.kernel.files import locked_directory, write_whole
 PATHS_MAX: Final = 20  # of each kind, in one update
 _UPDATES_MAX: Final = 100
 
+ShippedFiles = dict[str, tuple[int, str]]  # relative path -> size and SHA-256
+
 
 class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     """One update of a volume's shipped files.

@@ -106,24 +106,86 @@ def mark_as_shipped(top: int, shipped: Mapping[str, Entry]) -> None:
     ShippedMarks(top).add(shipped, (path for path, entry in shipped.items() if entry.kind == "directory"))
 
 
-@dataclass
-class Update:
+@dataclass(kw_only=True)
+class Comparison:
+    """Decides which changes of a release apply to the directory `target`, and changes nothing."""
+
+    target: int
+    kept: list[str] = field(default_factory=list)  # shipped files of which the service's version stays
+    is_written: bool = False  # known beforehand; otherwise the merge checks
+    databases: set[str] = field(default_factory=set)  # those whose changes were skipped
+    removable: Collection[str] | None = None  # the paths of `before` that a release deletes by lacking them; None: all
+    left: Listing = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
+
+    def predict(self, before: Listing, wanted: Listing) -> None:
+        """Fill `kept` and `databases` as a merge of these files into a written directory would. Raises OSError."""
+        changed = [path for path, entry in wanted.items() if not entry.is_same(before.get(path))]
+        removed = self._without_lacking([path for path in before if path not in wanted], before, wanted)
+        protected = self._protect_databases([*removed, *changed], before, wanted)
+        for path in (path for path in (*removed, *changed) if path not in protected):
+            present = _read_entry(self.target, path)
+            if path not in wanted:
+                is_kept = present is not None and not _has_content(present, before[path])
+            elif present is None:
+                is_kept = self._was_deleted(path, before, wanted[path])
+            else:
+                is_kept = not self._is_replaceable(path, present, before.get(path) or self.left.get(path), wanted[path])
+            if is_kept:
+                self.kept.append(path)
+
+    def _without_lacking(self, removed: list[str], before: Listing, wanted: Listing) -> list[str]:
+        """Return the paths that the release really deletes or replaces, and add the others to `left`."""
+        if self.removable is None:
+            return removed
+        lacking = {path: before[path] for path in removed if path not in wanted and path not in self.removable}
+        self.left = self.left | lacking
+        return [path for path in removed if path not in lacking]
+
+    def _was_deleted(self, path: str, before: Listing, wanted: Entry) -> bool:
+        """Return whether the service has deleted a shipped path, here or where this directory was copied from."""
+        if not self.is_written or not self._holds(path, None):
+            return False
+        if path in before:
+            return not _must_be_removed(before[path], wanted)
+        return path in self.left or ShippedMarks(self.target).has(path, if_unknown=not before)
+
+    def _holds(self, path: str, entry: Entry | None) -> bool:
+        with opened_path(self.target, path) as fd:
+            if fd is None or entry is None:
+                return fd is None and entry is None
+            if entry.is_file and os.fstat(fd).st_size != entry.size:  # spares hashing a large database
+                return False
+        return _has_content(_read_entry(self.target, path), entry)
+
+    def _protect_databases(self, paths: list[str], before: Listing, wanted: Listing) -> set[str]:
+        """Return the paths that belong to databases, and add those databases that the release would change."""
+        databases = Databases(self.target)
+        protected = {path: database for path in paths if (database := databases.containing(path)) is not None}
+        for path, database in protected.items():
+            is_unchanged = path in wanted and wanted[path].is_same(before.get(path))
+            if not is_unchanged and database not in self.databases and not self._holds(path, wanted.get(path)):
+                self.databases.add(database)
+        return set(protected)
+
+    def _is_replaceable(self, path: str, present: Entry, before: Entry | None, wanted: Entry) -> bool:
+        """Return whether replacing a file undoes no edit of the service."""
+        if before is None and ShippedMarks(self.target).has_content(path, present.content):
+            before = present  # an earlier release's file, in a restored or moved volume
+        return present.kind != "directory" and (_has_content(present, before) or _has_content(present, wanted))
+
+
+@dataclass(kw_only=True)
+class Update(Comparison):
     """One merge from `source` into `target`, through the directory `scratch` on the same filesystem.
 
     Running it again completes an interrupted merge.
     """
 
     source: int
-    target: int
     scratch: Path
     owner: tuple[int, int]
-    kept: list[str] = field(default_factory=list)  # shipped files of which the service's version stays
-    is_written: bool = False  # known beforehand; otherwise the merge checks
     mount_points: Collection[str] = ()  # created by lithos, so not the service's writes
     replaced_dir: Path | None = None  # created when the first file is set aside
-    databases: set[str] = field(default_factory=set)  # those whose changes were skipped
-    removable: Collection[str] | None = None  # the paths of `before` that a release deletes by lacking them; None: all
-    left: Listing = field(default_factory=dict)  # shipped once, and left in place since; the merge adds to it
     private: Mapping[str, Attributes] = field(default_factory=dict)  # the paths with a mode and owner of their own
 
     def run(self, before: Listing, wanted: Listing) -> Listing:
@@ -142,10 +204,7 @@ class Update:
         self.is_written = self.is_written or self._has_new_writes(before, wanted)
         if self.is_written:
             removed = self._without_lacking(removed, before, wanted)
-        protected = self._find_databases([*removed, *changed]) if self.is_written else {}
-        for path, database in protected.items():
-            if path not in unchanged and database not in self.databases and not self._holds(path, wanted.get(path)):
-                self.databases.add(database)
+        protected = self._protect_databases([*removed, *changed], before, wanted) if self.is_written else set()
         for path in removed:
             if path not in protected:
                 self._remove(path, before[path], wanted.get(path))
@@ -162,22 +221,6 @@ class Update:
         sync_file_system(self.scratch.parent)
         return wanted | unchanged
 
-    def _without_lacking(self, removed: list[str], before: Listing, wanted: Listing) -> list[str]:
-        """Return the paths that the release really deletes or replaces, and add the others to `left`."""
-        if self.removable is None:
-            return removed
-        lacking = {path: before[path] for path in removed if path not in wanted and path not in self.removable}
-        self.left = self.left | lacking
-        return [path for path in removed if path not in lacking]
-
-    def _was_deleted(self, path: str, before: Listing, wanted: Entry) -> bool:
-        """Return whether the service has deleted a shipped path, here or where this directory was copied from."""
-        if not self.is_written or not self._holds(path, None):
-            return False
-        if path in before:
-            return not _must_be_removed(before[path], wanted)
-        return path in self.left or ShippedMarks(self.target).has(path, if_unknown=not before)
-
     def _has_new_writes(self, before: Listing, wanted: Listing) -> bool:
         """Return whether the service has written while the files were staged, or since a merge was interrupted."""
         try:
@@ -188,18 +231,6 @@ class Update:
             )
         except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
             return True
-
-    def _find_databases(self, paths: list[str]) -> dict[str, str]:
-        databases = Databases(self.target)
-        return {path: database for path in paths if (database := databases.containing(path)) is not None}
-
-    def _holds(self, path: str, entry: Entry | None) -> bool:
-        with opened_path(self.target, path) as fd:
-            if fd is None or entry is None:
-                return fd is None and entry is None
-            if entry.is_file and os.fstat(fd).st_size != entry.size:  # spares hashing a large database
-                return False
-        return _has_content(_read_entry(self.target, path), entry)
 
     def _stage(self, path: str, entry: Entry, staged: Path) -> None:
         if entry.kind == "symlink":
@@ -241,11 +272,7 @@ class Update:
             return
         if self.is_written and wanted.is_same(present):  # the service may have it open
             return
-        if before is None and present is not None and ShippedMarks(self.target).has_content(path, present.content):
-            before = present  # an earlier release's file, in a restored or moved volume
-        is_replaceable = present is None or (
-            present.kind != "directory" and (_has_content(present, before) or _has_content(present, wanted))
-        )
+        is_replaceable = present is None or self._is_replaceable(path, present, before, wanted)
         with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
             if is_replaceable and parent is not None and os.path.isdir(parent):
                 if present is not None:

@@ -30,9 +30,11 @@ from manor.kernel.files import closing_fd, locked_directory, sync_directory, wri
 from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedUpdate, append_shipped_update
+from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedFiles, ShippedUpdate, append_shipped_update
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
 from manor.lithos.instance.shipped_files import (
+    Comparison,
+    Entry,
     Listing,
     Update,
     change_privacy,
@@ -155,14 +157,16 @@ class _ShippedVolume:
     def keep_if_written(self, record: _Record) -> None:
         if self.is_named() or record.is_updating:
             return
-        with closing_fd(os.open(self.directory, os.O_PATH)) as top:
-            try:
-                is_written = has_changes(top, record.shipped, record.mount_points)
-            except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
-                is_written = True
-        if is_written:
+        if self.has_writes(record):
             self.directory.rename(self.named)
             sync_directory(self.named.parent)
+
+    def has_writes(self, record: _Record) -> bool:
+        with closing_fd(os.open(self.directory, os.O_PATH)) as top:
+            try:
+                return has_changes(top, record.shipped, record.mount_points)
+            except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
+                return True
 
     def ensure_marks(self, record: _Record) -> None:
         """Mark the files that an older lithos has shipped."""
@@ -188,10 +192,10 @@ class _ShippedVolume:
             record.private = wanted
             top = os.fstat(target)
             update = Update(
-                source,
-                target,
-                self.state / "incoming",
-                (top.st_uid, top.st_gid),
+                source=source,
+                target=target,
+                scratch=self.state / "incoming",
+                owner=(top.st_uid, top.st_gid),
                 is_written=self.is_named(),
                 mount_points=record.mount_points,
                 replaced_dir=replaced_dir,
@@ -207,16 +211,43 @@ class _ShippedVolume:
         record.left = update.left
         record.is_updating = False
         self.write(record)
-        return ShippedUpdate(
-            volume=self.state.name,
-            at=int(now.timestamp() * 1000),
-            databases=_first_paths(update.databases),
-            conflicts=_first_paths(update.kept),
-            unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (update.databases, update.kept)),
+        return replace(
+            self.report(update, now),
             replaced_dir=str(replaced_dir) if replaced_dir.exists() else None,
             left=_first_paths(newly_left),
             left_count=len(newly_left),
         )
+
+    def report(self, comparison: Comparison, at: datetime) -> ShippedUpdate:
+        return ShippedUpdate(
+            volume=self.state.name,
+            at=int(at.timestamp() * 1000),
+            databases=_first_paths(comparison.databases),
+            conflicts=_first_paths(comparison.kept),
+            unlisted=sum(max(0, len(paths) - PATHS_MAX) for paths in (comparison.databases, comparison.kept)),
+        )
+
+
+def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
+    """Return what a checkout's files could not change in a volume, or None if nothing has written to it on this node.
+
+    `named` is the volume's path once it is written to. Raises OSError.
+    """
+    volume = _ShippedVolume(named.parent / ".shipped" / named.name)
+    if not volume.directory.exists():
+        return None
+    volume.state.mkdir(parents=True, exist_ok=True)
+    with locked_directory(volume.state):
+        record = volume.read()
+        if not (volume.is_named() or volume.has_writes(record)):
+            return None
+        before = {path: entry for path, entry in record.shipped.items() if entry.is_file}
+        kinds = {path: entry.kind for path, entry in before.items()}
+        wanted = {path: Entry(kinds.get(path, "file"), digest, size) for path, (size, digest) in files.items()}
+        with closing_fd(os.open(volume.directory, os.O_PATH)) as target:
+            comparison = Comparison(target=target, is_written=True, removable=record.tracked, left=record.left)
+            comparison.predict(before, wanted)
+    return volume.report(comparison, datetime.now(UTC))
 
 
 def _has_path(top: int, path: str) -> bool:

@@ -101,6 +101,12 @@ OPERATIONS: Final = {
     "/v1/logs/shipped/{role}": Operation(
         "Shipped files that one node has skipped or set aside", list[ShippedUpdate], "node within_ms"
     ),
+    "/v1/shipped-conflicts/{role}": Operation(
+        "Shipped files that one node would skip",
+        list[ShippedUpdate],
+        "node",
+        {"site-0a1b2c": {"index.php": [3, "SHA256"]}},
+    ),
     "/v1/audit": Operation("The audit log", list[models.AuditEntry], "node who since last"),
     "/v1/certificates": Operation("TLS certificates of the ingress", _CERTIFICATES),
     "/v1/certificates/add": Operation("Add a certificate", _CERTIFICATES, "", {"secret_pem": "KEY AND CHAIN"}),

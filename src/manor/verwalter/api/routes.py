@@ -33,7 +33,8 @@ from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.api.recovery import recover
 from manor.verwalter.api.redacted_responses import redacting
 from manor.verwalter.api.schedule_changes import ScheduleChanges
-from manor.verwalter.api.scopes import role_in_body, roles_in_body
+from manor.verwalter.api.scopes import role_in_body, role_in_path, roles_in_body
+from manor.verwalter.api.shipped_conflicts import LISTING_BYTES_MAX, ShippedConflicts
 from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion, after_last_backup
 from manor.verwalter.api.volume_sizes import VolumeSizes
 from manor.verwalter.decision_log import DecisionLog
@@ -96,6 +97,7 @@ def routes(
         lambda: rounds.runtime.values,
     )
     sizes = VolumeSizes(node.identity.hostname, queries.schedule_or_empty, deployer.measure_volume)
+    conflicts = ShippedConflicts(queries.schedule_or_empty, deployer.compare_volume)
     listeners = ListenerHandlers(lambda: Path(node.settings.lithos.master), queries.schedule_or_empty)
     deletion = VolumeDeletion(node, deployer.delete_volume)
     last_backups = LastBackups(node, deployer.back_up_last_writes)
@@ -119,6 +121,15 @@ def routes(
         Route("GET", "/v1/announcements", blocking(projects.announcements)),
         Route("GET", "/v1/release_log", projects.release_log, "c"),
         Route("GET", "/v1/volume-sizes/{role}", anywhere(sizes.of_role)),
+        Route(
+            "POST",
+            "/v1/shipped-conflicts/{role}",
+            anywhere(conflicts.of_role),
+            "d",
+            LISTING_BYTES_MAX,
+            changes=False,
+            scope=role_in_path,
+        ),
         Route("GET", "/v1/listeners/{role}", anywhere(blocking(listeners.of_role))),
         Route("GET", "/v1/instances", forwarding.with_leader_view(queries.instances)),
         Route("GET", "/v1/election", anywhere(queries.election)),

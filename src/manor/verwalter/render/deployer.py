@@ -34,6 +34,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.kernel.timed_wait import wait_at_most
+from manor.lithos.process_config import ShippedFiles, ShippedUpdate
 from manor.model.schedule import BackupJob, Envelope
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.backup_store import BackupStore
@@ -664,6 +665,10 @@ class Deployer:
         """Return a volume's bytes on disk, which only root can measure. Raises ManorError, OSError."""
         return (await self._on_volume("measure", sandbox, volume, MEASURE_WITHIN_S)).size
 
+    async def compare_volume(self, sandbox: str, volume: str, files: ShippedFiles) -> ShippedUpdate | None:
+        """Return the changes that a shipped volume would skip, if it is written to. Raises ManorError, OSError."""
+        return (await self._on_volume("compare", sandbox, volume, MEASURE_WITHIN_S, files)).skipped
+
     async def back_up_last_writes(self, sandbox: str, volume: str) -> None:
         """Complete a volume's continuous backup, if it has one. Raises ManorError, OSError."""
         await self._on_volume("last_backup", sandbox, volume, _LAST_BACKUP_WITHIN_S)
@@ -673,7 +678,12 @@ class Deployer:
         await self._on_volume("delete_volume", sandbox, volume, DELETE_WITHIN_S)
 
     async def _on_volume(
-        self, kind: Literal["measure", "last_backup", "delete_volume"], sandbox: str, volume: str, timeout_s: float
+        self,
+        kind: Literal["measure", "compare", "last_backup", "delete_volume"],
+        sandbox: str,
+        volume: str,
+        timeout_s: float,
+        files: ShippedFiles | None = None,
     ) -> RenderResult:
         order = RenderRequest(
             kind=kind,
@@ -681,6 +691,7 @@ class Deployer:
             lithos_master=self._options.settings.lithos.master,
             sandbox=sandbox,
             volume=volume,
+            files=files or {},
             timeout_s=timeout_s,
         )
         with open(os.devnull, "wb") as output:

@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor import VERSION
+from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate
 from manor.model.schedule import LITHOS, BackupJob, resolve_text
 
 RENDER_SUFFIX: Final = ".render.yaml"
@@ -22,9 +23,9 @@ BUILT_IN: Final = Path(__file__).with_name("built_in")
 
 
 class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to render a role, run or stop a job, back up, measure or delete a volume, or garbage-collect images."""
+    """A request to render a role, run or stop a job, work on a volume, or garbage-collect images."""
 
-    kind: Literal["render", "job", "clean", "backup", "measure", "last_backup", "delete_volume", "stop"]
+    kind: Literal["render", "job", "clean", "backup", "measure", "compare", "last_backup", "delete_volume", "stop"]
     version: str = VERSION
     config_dir: str = ""
     lithos_master: str = ""
@@ -46,8 +47,9 @@ class RenderRequest(msgspec.Struct, frozen=True, kw_only=True):
     resume: bool = False  # an earlier daemon started it
     # backup, of `sandbox`; it is written in place of the log
     backup: BackupJob | None = None
-    # measure, last_backup and delete_volume, in `sandbox`
+    # measure, compare, last_backup and delete_volume, in `sandbox`
     volume: str = ""
+    files: ShippedFiles = {}  # to compare it with
 
 
 class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +60,7 @@ class RenderResult(msgspec.Struct, frozen=True, kw_only=True):
     error: str | None = None
     text: str = ""  # hash of the rendered output
     size: int = 0  # of a measured volume, in bytes
+    skipped: ShippedUpdate | None = None  # of a compared one
     asked: tuple[str, ...] = ()
     baselines: dict[str, str] = {}
 

@@ -209,6 +209,10 @@ def _perform(order: RenderRequest, number: int) -> RenderResult:
             return _write_backup(order, order.backup, number)
         if order.kind == "measure":
             return RenderResult(number=number, size=_find_volume(order).size())
+        if order.kind == "compare":
+            from manor.lithos.instance.shipped_volumes import predict_update
+
+            return RenderResult(number=number, skipped=predict_update(_find_volume(order).path, order.files))
         if order.kind == "last_backup":
             _back_up_last_writes(order)
             return RenderResult(number=number)

@@ -1,0 +1,134 @@
+"""Find the edits of a checkout that would not reach a service, because it has changed the same files.
+
+A node never undoes what a service has written. So the nodes that have the files are asked before anything changes.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePosixPath
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+from manor.compose.git_files import is_ignored
+from manor.compose.images import project_root
+from manor.compose.parser.resolve import shown_path
+from manor.config.errors import visible
+from manor.deployment.assemble.image_files import files_below
+from manor.deployment.plan.requests import Change
+from manor.deployment.release import BuiltRelease
+from manor.findings import Finding, Severity
+from manor.http.client import Client, ClientError
+from manor.lithos.formats.container import DataVolume
+from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate
+from manor.model.release import ReleaseSpec
+
+
+class _Mount(NamedTuple):
+    """A service's mount of a shipped volume."""
+
+    service: str
+    mount_point: str
+    volume: DataVolume
+    image: Path
+    source: Path  # the directory of the checkout that the volume's paths are relative to
+
+    def files(self) -> ShippedFiles:
+        ship = str(self.volume.ship)
+        listed = files_below(self.image, ship).items()
+        return {os.fsdecode(path)[len(ship) :]: (file.size, file.digest) for path, file in listed}
+
+    def shows(self, path: str) -> bool:
+        return PurePosixPath(path).is_relative_to(self.volume.subpath or "")
+
+    def in_container(self, path: str) -> str:
+        return str(self.mount_point / PurePosixPath(path).relative_to(self.volume.subpath or ""))
+
+
+def check_shipped_conflicts(agent: Client, changes: Sequence[Change]) -> Iterator[Finding]:
+    """Yield a hazard for each changed file that a node would skip."""
+    for change in changes:
+        if change.built is None or change.built.compose is None or not change.wanted.release:
+            continue
+        findings: list[Finding] = []
+        for volume, mounts in _changed_mounts(change.built, change.state.release).items():
+            pin = change.state.pins.get(f"{change.state.sandbox}/{volume}")
+            for node in change.role.nodes if pin is None else [pin.host]:
+                findings += _ask(agent, change, node, volume, mounts)
+        yield from dict.fromkeys(findings)
+
+
+def _changed_mounts(release: BuiltRelease, running: ReleaseSpec) -> dict[str, list[_Mount]]:
+    """Return the mounts of the shipped volumes that a new image brings files for, by volume."""
+    mounts: dict[str, list[_Mount]] = {}
+    changed: set[str] = set()
+    services = {name: record for name, record in release.spec.services.items() if record.shipped_volumes}
+    for name, record, root, config in release.built(services):
+        if name not in running.services or running.services[name].image != record.image:
+            changed.update(record.shipped_volumes)
+        sources = release.mounted.get(record.image, {})
+        for mount_point, volume in config.volumes.items():
+            if isinstance(volume, DataVolume) and volume.name and volume.ship:
+                directory = volume.ship.lstrip("/")
+                source = sources.get(directory) or sources[f"{directory}/{volume.subpath}"].parent
+                mounts.setdefault(volume.name, []).append(_Mount(name, mount_point, volume, root, source))
+    return {volume: mounts[volume] for volume in sorted(changed & mounts.keys())}
+
+
+def _ask(agent: Client, change: Change, node: str, volume: str, mounts: list[_Mount]) -> Iterator[Finding]:
+    project = change.state.name
+    route = f"/v1/shipped-conflicts/{project}?{urlencode({'node': node})}"
+    try:
+        updates = agent.send("POST", route, {volume: mounts[0].files()}, list[ShippedUpdate])
+    except ClientError as error:
+        # A node that is down holds up no deployment, unless it is known to have the service's writes.
+        if volume in change.state.volumes:
+            cause = f"cannot tell whether {node} would skip changes to the volume `{volume}` ({error})"
+            yield Finding(Severity.HAZARD, cause, project, "deploy again when it responds")
+        return
+    assert change.built is not None and change.built.compose is not None
+    for update in updates:
+        yield from _describe(project, project_root(change.built.compose), update, mounts)
+
+
+def _describe(project: str, root: Path, update: ShippedUpdate, mounts: list[_Mount]) -> Iterator[Finding]:
+    source = mounts[0].source
+    for path in update.conflicts:
+        if showing := [mount for mount in mounts if mount.shows(path)]:
+            yield _conflict(project, min(showing, key=lambda mount: mount.volume.read_only), path)
+    for database in (source / path for path in update.databases):
+        # One that git ignores is the data of a local run, and no edit.
+        if not is_ignored(root, database):
+            yield Finding(
+                Severity.HAZARD,
+                visible(
+                    f"the changes to {shown_path(database)} would not be deployed, because it is a database in use"
+                ),
+                project,
+                "if the service only reads it, mount it `:ro`; if it is local data, add it to .gitignore",
+            )
+    if update.unlisted:
+        yield Finding(
+            Severity.HAZARD, f"{update.unlisted} more files in {shown_path(source)} would be skipped", project
+        )
+
+
+def _conflict(project: str, mount: _Mount, path: str) -> Finding:
+    local = mount.source / path
+    service = f"{project}/{mount.service}"
+    inside = mount.in_container(path)
+    if not os.path.lexists(local):
+        cause = f"{shown_path(local)} would not be deleted, because the service has changed it"
+        remedy = f"delete it with `{shlex.join(['manor', 'exec', service, 'rm', inside])}`"
+    else:
+        copies = (f"{service}:{inside}", os.path.join(".", shown_path(local)))
+        cause = (
+            f"your change to {shown_path(local)} would not be deployed, because the service has changed that file too"
+        )
+        remedy = (
+            f"replace the service's version with `manor cp {shlex.join(reversed(copies))}`,"
+            f" or take it with `manor cp {shlex.join(copies)}`"
+        )
+    return Finding(Severity.HAZARD, visible(cause), project, visible(f"{remedy}, and deploy again"))

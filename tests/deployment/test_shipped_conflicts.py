@@ -1,0 +1,78 @@
+"""A deployment stops if its edit would not reach the service. The image is built, and lithos updates a real volume."""
+
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from manor.deployment.plan.requests import Change
+from manor.deployment.plan.shipped_conflicts import check_shipped_conflicts
+from manor.deployment.plan.steps import Wanted
+from manor.deployment.state import ProjectState
+from manor.http.client import ClientError
+from manor.lithos.instance.shipped_volumes import _ShippedVolume, _User, predict_update
+from manor.model.responses import RoleInfo
+from tests.compose.test_compiler import Compiled
+from tests.compose.unbuilt_release import finished
+from tests.lithos.instance.test_shipped_files import no_flushes, write  # noqa: F401 (a fixture)
+from tests.vagga.conftest import project  # noqa: F401 (a fixture)
+from tests.vagga.oci_images import layer, write_layout
+
+COMPOSE = "services: {web: {image: 'oci:image', volumes: [./site:/www, ./app.ini:/etc/app.conf]}}"
+FILES = {"site/settings.php": b"on", "site/index.php": b"one", "site/a.db": b"a", "site/b.db": b"b", "app.ini": b"1"}
+
+
+@pytest.mark.system
+def test_an_edit_of_a_file_that_the_service_has_changed_is_refused(project, monkeypatch, tmp_path):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    write_layout(project.root / "image", [layer("app")], Cmd=["/app"])
+    volumes = tmp_path / "volumes"
+
+    def build(files):
+        write(project.root, files)
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        compiled = Compiled(project.root, COMPOSE)
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--layered", "shop-web")
+        return finished(compiled)
+
+    def respond(_method, _path, body, _into):
+        return [update for name, files in body.items() if (update := predict_update(volumes / name, files))]
+
+    def hazards(release, send=respond, existing=()):
+        state = ProjectState(name="shop", release=first.spec, volumes=frozenset(existing))
+        change = Change(state, Wanted(release=release.spec), RoleInfo(nodes=["node1"]), release)
+        return [str(hazard) for hazard in check_shipped_conflicts(SimpleNamespace(send=send), [change])]
+
+    first = build(FILES | {".gitignore": b"b.db"})
+    ((_, _, root, config),) = first.built(first.spec.daemons)
+    copies = {}
+    for mount_point in ("/www", "/etc/app.conf"):
+        mount = config.volumes[mount_point]
+        volume = _ShippedVolume(volumes / ".shipped" / mount.name)
+        volume.state.mkdir(parents=True)
+        volume.update(volume.read(), _User(files="", image=str(root), source=mount.ship))
+        copies[mount_point] = volume.directory
+    second = build({path: content + b" edited" for path, content in FILES.items()})
+    assert hazards(second) == []
+
+    write(copies["/www"], {"settings.php": b"on, with a salt"})
+    write(copies["/etc/app.conf"], {"app.ini": b"12"})
+    assert hazards(first) == []
+    file, page, database = hazards(second)
+    assert file.startswith("hazard: shop: your change to app.ini would not be deployed")
+    assert "`manor cp ./app.ini shop/web:/etc/app.conf`" in file
+    assert "`manor cp shop/web:/www/settings.php ./site/settings.php`" in page
+    assert "the changes to site/a.db would not be deployed" in database
+
+    shutil.copy(Path("site/settings.php"), copies["/www"])
+    assert hazards(second) == [file, database]
+
+    def fail(*_):
+        raise ClientError("no response")
+
+    assert hazards(second, fail) == []
+    (doubt,) = hazards(second, fail, existing=[config.volumes["/www"].name])
+    assert "cannot tell whether node1 would skip changes" in doubt
