@@ -142,7 +142,7 @@ def test_project_paths_are_content_data_or_source(directory):
         "/dev/shm": "Tmpfs", "/www": "Volume", "/js": "ImagePath", "/pg": "Volume", "/new": "Volume",
         "/k": "SecretFile", "/app/node_modules": "RootDir",
     }  # fmt: skip
-    assert "the image has the source" in compiled.warnings
+    assert "the image has the source" in compiled.hazards
     (directory / "new/upload").mkdir(parents=True)  # a volume that the cluster has never turns into content
     assert Compiled(directory, text, volumes=config.named_volumes).config("a") == config
 
