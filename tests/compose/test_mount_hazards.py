@@ -64,6 +64,7 @@ def test_an_ordinary_mount_meets_no_question(directory, options, script):
         ("volumes: ['/etc/timezone:/etc/timezone:ro'], environment: [TZ]", "set `TZ`"),
         ("volumes: ['./data:/data:rshared']", "remove it"),
         ("tmpfs: ['/tmp:noexec']", "remove it"),
+        ("volumes: [./Dockerfile:/a], deploy: {replicas: 2, placement: {max_replicas_per_node: 1}}", "add `:ro`"),
     ],
 )
 def test_an_option_that_cannot_be_obeyed_is_refused(directory, options, remedy):

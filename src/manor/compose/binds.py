@@ -15,6 +15,7 @@ from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source
 from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
 from manor.compose.mount_notices import setting_for, setting_for_path
+from manor.compose.network_mode import is_on_host_network
 from manor.compose.parser.model import Data
 from manor.compose.parser.resolve import shown_path
 from manor.compose.private_modes import find_private
@@ -161,6 +162,9 @@ class Binds:
             service.hazard(key, f"{cause} are not shipped", remedy)
         elif owner.kind is Kind.SECRET and not mount.read_only:
             service.warn(key, f"{shown} is shipped encrypted and read-only; add `:ro`")
+        elif owner.kind is Kind.SHIPPED and not mount.read_only and self._must_spread:
+            cause = f"the replicas cannot share a node, so each would write to its own copy of {shown}"
+            service.hazard(key, cause, "add `:ro`, or let them run on one node")
         elif sources.is_declared(source):
             return
         elif owner == source and outer is not None and outer.kind is Kind.DATA and self._is_apart(source):
@@ -178,6 +182,12 @@ class Binds:
         elif owner.kind is not Kind.HOST and is_source_tree(service.spec.build, mount):
             cause = f"the Dockerfile does not copy all of it to {mount.target}"
             service.warn(key, f"{shown} is shipped with each release, because {cause}")
+
+    @property
+    def _must_spread(self) -> bool:
+        service = self._service
+        limit = 1 if is_on_host_network(service) else service.spec.deploy.placement.max_replicas_per_node
+        return bool(limit) and ("autoscale" in service.extension or (service.spec.replicas or 1) > (limit or 0))
 
     def _may_lose_journal(self, mount: Mount, source: Source) -> bool:
         """Return whether a writable database is mounted by itself, in a directory that is not kept."""

@@ -45,7 +45,7 @@ def describe_guesses(project: Project, sources: BindSources) -> Iterator[str]:
 
 def _describe_writable(source: Source) -> str:
     text = (
-        f"{shown_path(source.path)} is copied from here with each release, unencrypted. The first write there creates"
-        f" the volume `{source.volume}` and ties the service to one node; `:ro` prevents that"
+        f"{shown_path(source.path)} is copied from here with each release, unencrypted. Its services run on one"
+        f" node, where the first write creates the volume `{source.volume}`; `:ro` prevents that"
     )
     return text if source.is_file else f"{text}. If it holds data, write {setting_for(DATA, source)}"

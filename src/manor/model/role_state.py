@@ -441,6 +441,7 @@ class RoleState(_State, kw_only=True):
     databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
     listening: dict[str, bool] = {}  # daemon -> whether it was seen to open a TCP port
     stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
+    homes: dict[str, list[str]] = {}  # daemon or command -> the nodes that have its host paths
     empty_permission: EmptyPermission | None = None
     without_data: list[str] = []  # the daemons of the current version that were refused for starting empty
     wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected

@@ -90,5 +90,9 @@ def unpinned_volumes(mounts: Iterable[tuple[str, Iterable[str]]], per_node_daemo
     return everywhere - pinned
 
 
+def paths_overlap(paths: Collection[PurePosixPath], others: Collection[PurePosixPath]) -> bool:
+    return any(path.is_relative_to(other) or other.is_relative_to(path) for path in paths for other in others)
+
+
 def name_volumes(names: Collection[str]) -> str:
     return f"the volume{'s' * (len(names) > 1)} {', '.join(f'`{name}`' for name in sorted(names))}"

@@ -5,7 +5,7 @@ import pytest
 from manor.delivery.project_section import MountRecord
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import deployed_mounts
-from tests.verwalter.scheduler.simulated_cluster import after, edit_input, role, running, settle
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import deploy, disks, play  # noqa: F401 (fixtures)
 
 
@@ -17,6 +17,7 @@ def hosts(play, image):  # noqa: F811
 def test_readers_spread_and_follow_the_first_write(play, disks, writers):  # noqa: F811
     for daemon in play.runtime["site"]["v1"]["daemons"].values():
         daemon["shipped_volumes"] = ["files"]
+        daemon["volume_mounts"] = {"/files": {"volume": "files", "read_only": True}}
     assert role(settle(play))["volumes"] == {"data": "n2"}
     assert hosts(play, "web.1") == ["n1", "n2", "n3"]
     for host in writers:
@@ -24,6 +25,19 @@ def test_readers_spread_and_follow_the_first_write(play, disks, writers):  # noq
     assert role(after(play, 1))["volumes"] == {"data": "n2", "files": writers[0]}
     assert hosts(play, "web.1") == [writers[0]] * 3
     assert hosts(play, "db.1") == ["n2"]  # its own volume counts more
+
+
+def test_writers_start_on_one_node_and_leave_it_together_until_they_write(play):  # noqa: F811
+    deploy(play, "v1", {"daemons": {"web": {"instances": 3}}}, db=None, worker="worker.1")
+    for daemon in play.runtime["site"]["v1"]["daemons"].values():
+        daemon["shipped_volumes"] = ["files"]
+    settle(play)
+    (first,) = hosts(play, "worker.1")
+    assert hosts(play, "web.1") == [first] * 3
+    answer_to(play, role="_cluster", action="drain_node", node=first)
+    after(play, 5)
+    (second,) = hosts(play, "worker.1")
+    assert second != first and hosts(play, "web.1") == [second] * 3
 
 
 def test_a_new_volume_goes_where_its_daemon_runs_even_if_the_image_comes_there_last(play):  # noqa: F811

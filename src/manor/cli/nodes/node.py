@@ -84,7 +84,7 @@ def _drain(context: Context) -> None:
     with warning_of_kills(context.connection, context.note):
         change_node(agent, DrainNode(node=name))
         staying = [] if context.options.no_wait else wait_for_moves(agent, name)
-    stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.GLOBAL)]
+    stuck = [resident for resident in staying if resident.tie not in (Tie.VOLUME, Tie.HOST_PATH, Tie.GLOBAL)]
     if stuck:
         raise ManorError(
             f"{name} is not drained, and keeps {describe_residents(stuck)}; "
@@ -92,6 +92,8 @@ def _drain(context: Context) -> None:
         )
     if volumes := read_view(agent).volumes_on(name):
         print(f"{name} is draining, but the services of {', '.join(volumes)} stay; `manor volumes move` moves them")
+    elif tied := [resident for resident in staying if resident.tie is Tie.HOST_PATH]:
+        print(f"{name} is draining, but keeps {describe_residents(tied)}; a constraint for another node moves one")
     elif context.options.no_wait:
         print(f"{name} is draining")
     else:

@@ -27,7 +27,7 @@ from manor.delivery.source import find_source
 from manor.deployment.file_times import mounted_paths
 from manor.deployment.manifest import FILE, ProjectRole
 from manor.deployment.release import BuiltRelease, DeployFailed
-from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, SecretFile, Secrets
+from manor.lithos.formats.container import DataVolume, ImagePath, Persistent, Readonly, SecretFile, Secrets
 from manor.lithos.formats.container_file import read_container
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
@@ -35,7 +35,7 @@ from manor.model.rules.releases import declaration_problems, declared_role
 from manor.vagga.image_store.location import find_store
 from manor.vagga.steps.image_config import IMAGE_CONFIG, has_own_image_config
 from manor.verwalter.query_check import promql_problems
-from manor.volumes.mounts import HOST, VolumeMount
+from manor.volumes.mounts import HOST, VolumeMount, paths_overlap
 
 
 def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole) -> BuiltRelease:
@@ -50,12 +50,31 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
     if problems:
         raise ConfigError([Problem(role_position(project, path), text) for path, text in problems])
     _require_lone_ports(project, release.spec)
+    release = _with_host_readers(release)
     services = release.spec.services
     mounted = {
         services[name].image: mounted_paths(compiled.containers[container]["setup"], compiled.root)
         for name, container in compiled.images.items()
     }
     return dataclasses.replace(release, compose=project, mounted=mounted)
+
+
+def _with_host_readers(release: BuiltRelease) -> BuiltRelease:
+    """Add the read-only mounts of the host paths that a service writes to. They need the same node."""
+    mounts = (mount for record in release.spec.services.values() for mount in record.volume_mounts.values())
+    written = {mount.source for mount in mounts if mount.volume == HOST}
+
+    def add(name: str, record: ServiceRecord) -> ServiceRecord:
+        read = {
+            posixpath.normpath(path): VolumeMount(volume=HOST, subpath=volume.path.strip("/"), read_only=True)
+            for *_, config in release.built({name: record})
+            for path, volume in config.volumes.items()
+            if isinstance(volume, Readonly)
+        }
+        shared = {path: mount for path, mount in read.items() if paths_overlap([mount.source], written)}
+        return replace(record, volume_mounts={**record.volume_mounts, **shared})
+
+    return release.with_spec(release.spec.map_services(add)) if written else release
 
 
 def _require_lone_ports(project: Project, spec: ReleaseSpec) -> None:

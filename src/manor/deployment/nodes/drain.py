@@ -21,6 +21,7 @@ class Tie(StrEnum):
     """Why a service cannot leave a node."""
 
     VOLUME = "its volume is there"
+    HOST_PATH = "its host paths are there"
     GLOBAL = "it is global"
     NO_NODE = "no other node is active"
     PLACEMENT = "its placement allows no other active node"
@@ -68,7 +69,7 @@ def residents(view: ClusterView, node: str) -> Iterator[Resident]:
 
 
 def host_writers(view: ClusterView, node: str) -> list[str]:
-    """Return the services that run only on the node and write to its own paths, yet would move without their files."""
+    """Return the native daemons that run only on the node and write to its paths, yet would move without those."""
     report = view.nodes[node].report if node in view.nodes else None
     reported = (report.instances if report else None) or {}
     writers = {
@@ -136,6 +137,8 @@ def _tie(
         pins = (view.volume_pin(project, volume) for volume in (*setup.volumes, *setup.shipped_volumes))
         if any(pin is not None and pin.host == node and not pin.can_fail_over for pin in pins):
             return Tie.VOLUME
+    if (state := view.schedule.state_of(project)) is not None and node in state.homes.get(service, ()):
+        return Tie.HOST_PATH
     daemon = declared_daemons(view, project).get(service, Daemon())
     if isinstance(daemon.instances, PerNode) or service in view.schedule.role(project).per_node:
         return Tie.GLOBAL

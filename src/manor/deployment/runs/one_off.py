@@ -46,7 +46,9 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
         instance.node: instance.process
         for instance in sorted(instances, key=lambda instance: instance.version == role.version)
     }
-    candidates = [volume_node] if volume_node else [*entries, *_other_nodes(view, project, service, setup)]
+    state = view.schedule.state_of(project)
+    homes = state.homes.get(service) if state else None
+    candidates = [volume_node] if volume_node else homes or [*entries, *_other_nodes(view, project, service, setup)]
     usable = [
         name for name in candidates if name in reachable and name in view.nodes and view.nodes[name].state == "alive"
     ]
@@ -57,6 +59,8 @@ def plan_one_off(view: ClusterView, project: str, service: str, setup: Setup, re
         raise ManorError(f"{cause}; {unmanaged_remedy([volume_node])}")
     if not usable:
         where = f"{volume_node}, which has its volume" if volume_node else "a live node"
+        if homes and not volume_node:
+            where = f"{' or '.join(homes)}, which has its host paths"
         raise ManorError(f"`{service}` must run on {where}; see `manor status`, or name it with --cluster USER@HOST")
     node = usable[0]
     deployed = deployed_setup(view, project, service) or setup

@@ -1,11 +1,12 @@
 """Volumes that start as a copy of a release's files. They have no node until a service writes there.
 
 Each node makes its own copy, and reports it only once it was written to. The volume is then pinned to that node like
-any other, and its services follow.
+any other, and its services follow. So that no write goes to another copy, all that may write start on one node.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 
 from manor.model.declaration import PerNode
@@ -27,6 +28,29 @@ def binding_volumes(role: RoleRound, setup: Setup) -> list[str]:
         if pin is not None and _fixed_hosts(role, names) <= {pin.host} and not _is_per_node(role, setup):
             names.append(name)
     return names
+
+
+def unwritten_volumes(role: RoleRound, service: str) -> set[str]:
+    """Return the shipped volumes without a node that a daemon or command may write to."""
+    names: set[str] = set()
+    for slot, contents in role.state.slots.items():
+        setup = contents.daemons.get(service) or contents.commands.get(service)
+        if setup is not None and setup.shipped_volumes and not _is_per_node(role, setup):
+            record = role.release_in(slot).services.get(service)
+            names |= set(setup.shipped_volumes) - (set() if record is None else record.read_only_volumes)
+    return {name for name in names if f"{role.sandbox}/{name}" not in role.pins}
+
+
+def node_of_writers(role: RoleRound, volumes: set[str]) -> str | None:
+    """Return the active node that runs most of what may write to these unwritten volumes, if any does."""
+    counts = Counter[str]()
+    for daemon, slots in role.state.place.items():
+        for placed in slots.values() if volumes & unwritten_volumes(role, daemon) else ():
+            counts.update(placed)
+    counts.update(run.host for run in role.state.runs.values() if volumes & unwritten_volumes(role, run.command))
+    nodes = (role.nodes[host] for host in sorted(counts) if host in role.nodes)
+    active = [node.host for node in nodes if (node.state, node.mode) == ("alive", "active")]
+    return max(active, key=counts.__getitem__, default=None)
 
 
 def pin_written_volumes(role: RoleRound, pins: dict[str, VolumePin]) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from manor.model.declaration import PerNode
 from manor.model.role_state import Setup
+from manor.model.rules.host_paths import describe_homes, home_nodes
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
@@ -68,6 +69,8 @@ def why_cannot_run(role: RoleRound, user: str, setup: Setup, node: Node) -> str 
     """Return what keeps a service with a volume off a node, apart from its image's delivery and its resources."""
     if user in role.declaration.daemons and (rule := node.unmet(role.declaration.daemons[user].placement.require)):
         return f"{role.name}/{user} requires `{rule}`, which {node.host} does not satisfy"
+    if (homes := home_nodes(role, user)) and node.host not in homes:
+        return f"{role.name}/{user} cannot leave its node, because {describe_homes(homes)}"
     if not role.can_run(node, setup.image):
         return f"{node.host} is {node.architecture}, and cannot run the image {setup.image}"
     return None

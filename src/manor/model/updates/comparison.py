@@ -98,7 +98,10 @@ def find_unlisted_place(role: RoleRound, update: Update, name: str) -> str | Non
 
 def writes_to_host(role: RoleRound, slot: str, name: str) -> bool:
     record = role.release_in(slot).services.get(name)
-    return record is not None and any(mount.volume == HOST for mount in record.volume_mounts.values())
+    return (
+        record is not None
+        and HOST in {mount.volume for mount in record.volume_mounts.values()} - record.read_only_volumes
+    )
 
 
 def all_written_volumes(role: RoleRound, slot: str) -> set[str]:

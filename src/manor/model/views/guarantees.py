@@ -23,9 +23,10 @@ from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
 from manor.model.rules import pacing
 from manor.model.rules.forecast import forecast_role
+from manor.model.rules.host_paths import host_paths
 from manor.model.rules.node_dependence import gathering_moves, host_of, with_new_volumes
 from manor.model.rules.role import RoleRound
-from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.rules.shipped_volumes import binding_volumes, unwritten_volumes
 from manor.model.rules.volume_groups import is_replicated, local_hosts, volume_groups
 from manor.model.updates.data import find_data_sign
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
@@ -292,11 +293,13 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return self._pinned_outcome
         if not group and service in self.role.hosts:
             return _Outcome(Effect.CONTINUES)
-        if self.role.state.databases.get(service, "").startswith("/") and self._count(service) == 1:
-            return _Outcome(Effect.DOWN, "its database is in a directory of that node, and starts nowhere without it")
+        if host_paths(self.role, service):
+            return _Outcome(
+                Effect.DOWN, "its files are in a directory of that node, and it starts nowhere without them"
+            )
         if len(nodes) >= NODES_TO_FAIL_OVER:
             outcome = _Outcome(Effect.MOVED, "replicated volumes follow" if group else "")
-        elif self._count(service) > 1 and not group:
+        elif self._count(service) > 1 and not group and not unwritten_volumes(self.role, service):
             outcome = _Outcome(Effect.CONTINUES)
         else:
             outcome = _Outcome(Effect.DOWN, "two nodes do not fail over", "add a third: `manor setup HOST`")

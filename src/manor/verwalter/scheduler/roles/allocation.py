@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -10,17 +11,19 @@ from functools import cached_property
 from manor.model.declaration import Daemon, PerNode, Scaled
 from manor.model.role_state import Override, Scaling
 from manor.model.rules import pacing
+from manor.model.rules.host_paths import describe_homes, home_nodes, host_paths
 from manor.model.rules.node_usage import Needs, NodeUsage
 from manor.model.rules.nodes import Node, amounts
 from manor.model.rules.residents import avoid_each_other, expected_residents
 from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.starts import has_waited_for_start
 from manor.model.rules.volume_groups import local_hosts
 from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node
 from manor.verwalter.scheduler.roles.first_version import needed_first
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Placed, Request, exclusion, place, place_on
+from manor.verwalter.scheduler.roles.placement import Budget, Counts, Homes, Placed, Request, exclusion, place, place_on
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 
@@ -185,7 +188,11 @@ class Allocator:
             for host, count in before.get(slot, {}).items()
             if host in self.nodes and self.nodes[host].mode == "drain" and not self.nodes[host].leaves_at_once
         }
-        if not leaving or role.state.update is not None or request.locations[slot] is not None:
+        if (
+            leaving.keys() <= set(request.tied_to)
+            or role.state.update is not None
+            or request.locations[slot] is not None
+        ):
             return place(request, before, self.nodes, self.room, self.budget)
         settings, wanted = role.declaration.update, request.wanted[slot]
         staying = {host: count for host, count in before[slot].items() if host not in leaving}
@@ -284,6 +291,7 @@ class Allocator:
             most=self.ports.room(role, key, daemon) if daemon.ports else {},
             avoid=self._avoided(role.name, key),
             locations=locations,
+            homes=None if key in role.hosts else _find_homes(role, key, daemon),
             outgoing=role.state.update.shrinking if role.from_release and role.state.update is not None else None,
             in_place=pacing.stops_first(role, key),
             container_formats={slot: role.container_format(slot) for slot in wanted},
@@ -305,6 +313,22 @@ class Allocator:
                 if avoid_each_other(self.rounds[role_name], key, role, name):
                     found |= {host: f"{other}/{name}" for counts in slots.values() for host in counts}
         return found
+
+
+def _find_homes(role: RoleRound, key: str, daemon: Daemon) -> Homes | None:
+    """Return where a daemon's files are, or will be. Its own limit of instances per node may ask for several nodes."""
+    limit = daemon.placement.max_per_node
+    if host_paths(role, key):
+        hosts = home_nodes(role, key)
+        count = 1 if limit is None else math.ceil(role.wanted[key] / limit)
+        reason = describe_homes(hosts) if hosts else "its instances share host paths on one node"
+        return Homes(hosts=hosts, count=count, has_files=True, reason=reason)
+    if limit is None and not daemon.ports and (unwritten := unwritten_volumes(role, key)):
+        host = node_of_writers(role, unwritten)
+        is_allowed = host is not None and not role.nodes[host].unmet(daemon.placement.require)
+        reason = "its instances share a writable mount of files on one node; `:ro` lets them spread"
+        return Homes(hosts=[host] if host and is_allowed else [], has_files=False, reason=reason)
+    return None
 
 
 def _awaited_dependency(role: RoleRound, daemon: str) -> str | None:

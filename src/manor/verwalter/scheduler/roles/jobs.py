@@ -19,9 +19,11 @@ from manor.model import cron
 from manor.model.declaration import Command
 from manor.model.reports import ENDED
 from manor.model.role_state import LONG_RUN_MS, Cron, Run
+from manor.model.rules.host_paths import describe_homes, home_nodes
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
+from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.volume_groups import local_hosts
 from manor.model.schedule_parts import ScheduledJob
 from manor.verwalter.scheduler.roles.migrations import finished_fills
@@ -55,7 +57,8 @@ def start(
     if not able:
         return None
     may_write = role.state.slots[slot].commands[command].shipped_volumes  # that pins the volume where it runs
-    homes = local_hosts(role) if may_write else ()
+    writers = node_of_writers(role, unwritten_volumes(role, command)) if may_write else None
+    homes = [writers] if writers else local_hosts(role) if may_write else ()
 
     def rank(node: Node) -> tuple[bool, bool, int, int]:
         return _is_failing(node, role), node.host not in homes, _running(node), tie_value(role.name, id, node.host)
@@ -99,7 +102,10 @@ def _able_nodes(role: RoleRound, command: str, slot: str, host: str | None = Non
     able = [node for node in allowed if _is_able(node, role, setup.image)]
     able = [node for node in able if node.container_format >= role.container_format(slot)]
     location = locate(role, setup)
-    return [node for node in able if location is None or node.host == location.host]
+    if location is not None:
+        return [node for node in able if node.host == location.host]
+    homes = home_nodes(role, command)
+    return [node for node in able if not homes or node.host in homes]
 
 
 def claim(role: RoleRound, command: str, host: str, user: str) -> str:
@@ -181,7 +187,8 @@ def why_not_startable(role: RoleRound, command: str, slot: str) -> str:
         return f"version {role.state.slots[slot].version} has no command `{command}`"
     location = locate(role, setup)
     if location is None:
-        return "no active node has its image"
+        homes = home_nodes(role, command)
+        return f"{describe_homes(homes)}, which cannot start it" if homes else "no active node has its image"
     node = role.nodes.get(location.host or "")
     if node is not None and node.mode != "active":
         return f"{location.reason}, which starts no job until `manor node activate {node.host}`"

@@ -49,6 +49,16 @@ class Location:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Homes:
+    """The nodes to which a daemon's new instances must go, because of files that are in no volume yet."""
+
+    hosts: Collection[str]
+    count: int = 1  # while there are fewer, the best other node becomes one
+    has_files: bool  # so the instances stay during a drain
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
     """One daemon, and how many instances of it are wanted in each slot."""
 
@@ -62,6 +72,7 @@ class Request:
     most: Mapping[str, int] = field(default_factory=dict)  # host name -> instances, where ports limit them
     avoid: Mapping[str, str] = field(default_factory=dict)  # host name -> conflicting daemon (anti-affinity)
     locations: Mapping[str, Location | None] = field(default_factory=dict)  # by slot
+    homes: Homes | None = None  # they count in the slots without a location
     outgoing: str | None = None  # a slot that `rules` do not evict from: they belong to the release that replaces it
     in_place: bool = False  # stop-first: new instances go where old ones have stopped
     container_formats: Mapping[str, int] = field(default_factory=dict)  # by slot
@@ -69,6 +80,11 @@ class Request:
     completed: Collection[str] = ()  # the slots whose instances have done their work: `place` adds none
     preferred: Sequence[str] = ()  # the nodes that a slot's first instance tries before the others
     reserved: Sequence[tuple[str, Needs]] = ()  # room that new instances leave to daemons that can run only there
+
+    @property
+    def tied_to(self) -> Collection[str]:
+        """The nodes that its instances do not leave, although no volume of theirs is there."""
+        return self.homes.hosts if self.homes is not None and self.homes.has_files else ()
 
 
 @dataclass(slots=True)
@@ -94,7 +110,8 @@ def exclusion(request: Request, node: Node, slot: str) -> str | None:
         return location.reason
     if node.state != "alive":
         return node.state
-    stays_despite_drain = location is not None and node.mode == "drain" and not node.leaves_at_once
+    is_tied = location is not None or node.host in request.tied_to
+    stays_despite_drain = is_tied and node.mode == "drain" and not node.leaves_at_once
     if node.mode != "active" and not stays_despite_drain:
         return node.mode
     if not node.reported:
@@ -124,6 +141,12 @@ def place(
     total: Counts = defaultdict(int)
     ties = _Ties(request.role, request.daemon)
     most = request.rules.max_per_node
+    homes = set(() if request.homes is None else request.homes.hosts)
+
+    def away(host: str, slot: str) -> str | None:
+        if request.homes is None or request.locations.get(slot) is not None:
+            return None
+        return None if host in homes or len(homes) < request.homes.count else request.homes.reason
 
     def full(host: str, slot: str) -> str | None:
         if most is not None and total[host] >= most:
@@ -144,11 +167,12 @@ def place(
 
     def add(slot: str, missing: int, eligible: list[str]) -> None:
         def has_room(host: str) -> bool:
-            return full(host, slot) is None
+            return away(host, slot) is None and full(host, slot) is None
 
         first = next((host for host in request.preferred if host in eligible and has_room(host)), None)
         if first is not None and not result.slots[slot] and budget.spend():
             put(slot, first)
+            homes.add(first)
             missing -= 1
         queue = _Queue(eligible, tallies[slot], room, ties)
         for done in range(missing):
@@ -157,10 +181,12 @@ def place(
                 result.unplaced += missing - done
                 for host in eligible:
                     result.excluded.setdefault(
-                        host, full(host, slot) or "rescheduling is throttled: many nodes died at once"
+                        host,
+                        away(host, slot) or full(host, slot) or "rescheduling is throttled: many nodes died at once",
                     )
                 break
             put(slot, chosen)
+            homes.add(chosen)
             queue.give_back(chosen)
 
     for slot in request.wanted:
@@ -234,7 +260,7 @@ def find_move(
 
     No label's spread worsens.
     """
-    if "host" not in request.rules.spread or request.locations.get(slot) is not None:
+    if "host" not in request.rules.spread or request.locations.get(slot) is not None or request.homes is not None:
         return None
     most = max(counts.values(), default=0)
     eligible = [

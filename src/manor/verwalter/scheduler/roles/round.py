@@ -23,6 +23,7 @@ from manor.model.declaration import Declaration, Pin, Role, read_declaration
 from manor.model.role_errors import RoleError
 from manor.model.role_state import InvalidState, Parent, RoleState, merge_cluster, merge_role
 from manor.model.round_input import RoundInput, salvage
+from manor.model.rules.host_paths import record_homes
 from manor.model.rules.new_volumes import pin_volumes
 from manor.model.rules.node_usage import NodeUsage
 from manor.model.rules.nodes import Node, resolve_nodes
@@ -490,6 +491,7 @@ class _Round:
         if state.preparing_ts is None:
             jobs.start_due(role)
         placed = self.allocator.place(role)
+        record_homes(role)
         slots.has_served(role)  # records it
         used = {host for by_slot in state.place.values() for counts in by_slot.values() for host in counts}
         state.hosts = sorted({*state.hosts, *used, *(run.host for run in state.runs.values())})
