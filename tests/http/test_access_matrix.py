@@ -42,6 +42,7 @@ PROJECT_WRITES = {
     "/v1/delivery/objects/{sandbox}/{name}/{id}": '{"sandbox": "shop"}',
     "/v1/delivery/runtime/{role}/{version}": '{"daemons": {}}',
     "/v1/projects/{project}/env/edit": "{}",
+    "/v1/shipped-conflicts/{role}": "{}",
     "/v1/builds/{project}": "{}",
     "/v1/builds/{project}/{id}": "{}",
     "/v1/builds/{project}/{id}/close": "{}",

@@ -45,6 +45,7 @@ export type Responses = {
   "/v1/logs/access/{role}": OutputPage
   "/v1/logs/output/{role}": OutputPage
   "/v1/logs/shipped/{role}": Array<ShippedUpdate>
+  "/v1/shipped-conflicts/{role}": Array<ShippedUpdate>
   "/v1/audit": Array<AuditEntry>
   "/v1/certificates": Array<CertificateInfo>
   "/v1/certificates/add": Array<CertificateInfo>
