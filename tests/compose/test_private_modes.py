@@ -58,3 +58,20 @@ def test_a_private_file_that_is_mounted_by_itself():
 def test_a_private_file_that_is_encrypted(mount, on_disk, mode):
     file = checkout(f"umask 022; touch tls.key; chmod {on_disk} tls.key", mount).config("web").volumes["/www/tls.key"]
     assert (file.mode, file.user, file.group) == (mode, os.getuid(), os.getgid())
+
+
+@pytest.mark.parametrize(
+    ("on_disk", "options", "expected"),
+    [
+        (0o644, "", (0o444, 0)),
+        (0o600, "", (0o400, None)),
+        (0o600, "uid: '7'", (0o400, 7)),
+        (0o600, "mode: 0o404", (0o404, 0)),
+    ],
+)
+@pytest.mark.parametrize("kind", ["secrets", "configs"])
+def test_a_private_secret_is_only_for_the_services_user(kind, on_disk, options, expected):
+    subprocess.run(["sh", "-ec", f"umask 022; touch compose.yaml password; chmod {on_disk:o} password"], check=True)
+    text = f"services: {{web: {{image: x, {kind}: [{{source: a, target: /a, {options}}}]}}}}\n"
+    file = Compiled(Path.cwd(), f"{text}{kind}: {{a: {{file: password}}}}").config("web").volumes["/a"]
+    assert (file.mode, file.user) == expected

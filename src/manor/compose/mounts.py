@@ -25,6 +25,7 @@ from manor.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
 from manor.compose.yaml_output import Tagged, given
 from manor.config.dialect import LITHOS
 from manor.config.files import read_at_most
+from manor.delivery.attributes import Attributes
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.vagga.steps.image_config import VolumePolicy, image_volume_name, volume_mount_points
@@ -99,7 +100,7 @@ class Mounts:
         for index, text in enumerate(service.spec.tmpfs):
             self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):
-            self._add(target, self._file(key, use, declared))
+            self._add(target, self._file(key, self._as_private_as_its_file(use, declared), declared))
 
     @property
     def needs_stable_hostname(self) -> bool:
@@ -201,11 +202,27 @@ class Mounts:
         return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
 
     def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
-        project = self._service.project
         use = FileUse(source=name)
-        if not project.is_replaced(file) and (private := find_private(project, file).get(".")):
-            use = replace(use, mode=private.mode & ~0o222, uid=str(private.uid), gid=str(private.gid))
+        if private := self._private(file):
+            use = replace(use, mode=private.mode, uid=str(private.uid), gid=str(private.gid))
         return self._file(path, use, FileSpec(file=str(file)))
+
+    def _as_private_as_its_file(self, use: FileUse, declared: FileSpec) -> FileUse:
+        """Close a secret or config like its file. It is meant for the service, so the user's own becomes its user's."""
+        private = None if declared.file is None or use.mode != FILE_MODE else self._private(Path(declared.file))
+        if private is None:
+            return use
+        if private.uid != os.getuid():
+            use = replace(use, uid=use.uid or str(private.uid))
+        if private.gid != os.getgid():
+            use = replace(use, gid=use.gid or str(private.gid))
+        return replace(use, mode=private.mode)
+
+    def _private(self, file: Path) -> Attributes | None:
+        """Return the owner and the read-only mode of a file that not everyone may read."""
+        project = self._service.project
+        private = None if project.is_replaced(file) else find_private(project, file).get(".")
+        return private and replace(private, mode=private.mode & ~0o222)
 
     def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
         service = self._service
