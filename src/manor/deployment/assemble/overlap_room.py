@@ -5,6 +5,8 @@ Such an update would otherwise wait for a place until its deadline, and be rolle
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from manor.client.connection import Connection
 from manor.deployment.assemble.preflight import find_obstacles
 from manor.deployment.release import BuiltRelease
@@ -37,5 +39,6 @@ def _overlapping_services(connection: Connection, release: BuiltRelease, role: R
     from manor.model.views.guarantees import Effect, find_guarantees
 
     facts = facts_of(fetch_state(connection, release.name, role, release.spec))
-    guarantees = find_guarantees(release.spec, facts)
+    # A worker counts too, because it would overlap as soon as it opens a port.
+    guarantees = find_guarantees(release.spec, replace(facts, listening=dict.fromkeys(release.spec.daemons, True)))
     return {service for guarantee in guarantees if guarantee.effect is Effect.OVERLAP for service in guarantee.services}
