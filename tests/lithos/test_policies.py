@@ -69,6 +69,21 @@ def test_a_failed_hook_is_retried_and_readiness_waits_for_it() -> None:
     assert (world.status().state, world.status().error) == ("ready", None)
 
 
+@pytest.mark.parametrize(
+    ("keep_layers", "succeeds", "runs_again"), [(1, True, False), (1, False, True), (0, True, True)]
+)
+def test_post_start_runs_again_after_a_crash_only_if_its_work_is_lost(keep_layers, succeeds, runs_again):
+    options = {"post_start": (Hook(exec=("one",)),), "writable_root_on_disk": True}
+    world = running(instance(**options, of=entry(keep_layers=keep_layers)))
+    world.tick()
+    world.tell(e.HookDone(world.id(), "post-start.0", None if succeeds else "has failed"))
+    for _ in range(2):
+        world.end(WEB, FAILURE)
+        (launch,) = (one for one in world.tick(2.0) if isinstance(one, e.Launch))
+        assert bool(launch.record.hooks.post_start) == runs_again
+        world.launch()
+
+
 def test_restarts_are_limited() -> None:
     world = running(instance(restart="on-failure", restart_limit=2))
     for _ in range(2):
@@ -87,7 +102,8 @@ def test_restarts_are_limited() -> None:
         (SUCCESS, "next boot", "first", False),
         (SUCCESS, "boot", "second", True),
         (FAILURE, "boot", "first", False),
-        (FAILURE, "next boot", "first", True),
+        (FAILURE, "next boot", "first", False),
+        (FAILURE, "next boot", "second", True),
     ],
 )
 def test_what_the_next_master_runs_again(ending: Ending, boot_id: str, image: str, runs_again: bool) -> None:
@@ -98,8 +114,20 @@ def test_what_the_next_master_runs_again(ending: Ending, boot_id: str, image: st
     assert not Supervisor(wanted(), now=0.0, boot_id=boot_id, starts_at_once=1, final_exits=stored.exits).final_exits
 
 
+@pytest.mark.parametrize(
+    ("options", "runs_again"),
+    [({"restart": "no"}, False), ({"restart": "no", "readiness": Probe(tcp="80")}, True), ({"restart": "auto"}, True)],
+)
+def test_a_command_that_a_reboot_interrupts_does_not_start_over(options, runs_again):
+    aims = wanted(instance(**options))
+    before = Supervisor(aims, now=0.0, boot_id="boot", starts_at_once=1)
+    stored = [one.exits for one in before.tick(0.0) if isinstance(one, e.WriteFinalExits)]
+    core = Supervisor(aims, now=0.0, boot_id="next boot", starts_at_once=1, final_exits=next(iter(stored), None))
+    assert launches(core.tick(0.0)) == [WEB] * runs_again
+
+
 def test_a_server_that_stops_cleanly_at_shutdown_has_not_completed() -> None:
-    world = running(instance(restart="no"))
+    world = running(instance(restart="on-failure"))
     world.tell(e.StopAll())
     world.end(WEB, SUCCESS)
     assert not world.core.final_exits

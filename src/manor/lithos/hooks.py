@@ -1,6 +1,7 @@
 """The supervisor's rules for `post-start` and `pre-stop`. No I/O.
 
 Hooks run one at a time, and the record holds those that are left, so a new master goes on where the last one was.
+As in Docker, `post-start` does not run again after a crash, unless the container's files are lost with it.
 An instance is not ready until all of `post-start` have succeeded. `pre-stop` ends the drain: it postpones the stop
 signal until its hooks are done, one fails, or its time is up. No hook is ever killed before its container.
 """

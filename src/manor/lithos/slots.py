@@ -106,6 +106,7 @@ class Slot:
     probe: ProbeState | None = None
     oom_kills: int = 0
     exit_status: int | None = None
+    is_set_up: bool = False  # its last container exited by itself after `post-start`, and its files are kept
     final_exit: FinalExit | None = None  # it stays stopped
     waits_for: str | None = None  # a service in `depends-on`, or a schedule
     hook_run: str | None = None  # the last one requested in this phase

@@ -144,7 +144,7 @@ class Supervisor:
 
     def _still_holds(self, name: str, final_exit: FinalExit) -> bool:
         if (instance := self._wanted.instances.get(name)) is not None:
-            return final_exit.holds_for(instance.config, self._boot_id)
+            return final_exit.config == instance.config
         return name in self._wanted.broken or self._wanted.keeps(name.partition("/")[0])
 
     def _remember(self, slot: Slot, before: InstanceStatus | None) -> None:
@@ -388,9 +388,12 @@ class Supervisor:
             return actions
         slot.step(Step.LAUNCH, now)
         slot.record = starting.new_record(
-            instance, now, boot_id=self._boot_id, cgroup=self._cgroup, output=self._output
+            instance, now, boot_id=self._boot_id, cgroup=self._cgroup, output=self._output, is_set_up=slot.is_set_up
         )
         slot.not_before, slot.unheard = slot.record.restart_min, False
+        if instance.container.restart == "no" and instance.container.readiness is None:
+            # A command must not start over after a reboot, so a later master reads this unless it has ended.
+            actions += self._store_exit(slot, "was interrupted", now)
         return [*actions, e.Launch(instance, slot.record)]
 
     def _waits_for_schedule(self, slot: Slot, instance: Instance, now: float) -> bool:
@@ -467,6 +470,8 @@ class Supervisor:
         actions = exits.count_ends(slot, event.life, now)
         record = slot.record
         assert record is not None
+        was_stopped = event.was_stopped or slot.phase in STOPPING_PHASES
+        slot.is_set_up = record.hooks.is_layer_kept and not (record.hooks.post_start or was_stopped)
         if not (event.was_stopped or record.saving):
             actions += self._apply_restart_policy(slot, event.life, now)
         if slot.phase is Phase.STARTING and not slot.restarts and self._is_successor(slot.name):
@@ -486,13 +491,19 @@ class Supervisor:
         assert slot.record is not None
         if is_restarted(slot.instance.container, slot.record, ending, slot.restarts):
             return []
-        slot.final_exit = self.final_exits[str(slot.name)] = FinalExit(
+        actions = self._store_exit(slot, None if ending.code == 0 else str(ending), now)
+        slot.final_exit = self.final_exits[str(slot.name)]
+        slot.ever_ready |= ending.code == 0
+        return actions
+
+    def _store_exit(self, slot: Slot, failure: str | None, now: float) -> Actions:
+        assert slot.instance is not None
+        self.final_exits[str(slot.name)] = FinalExit(
             config=slot.instance.config,
             boot_id=self._boot_id,
             at=round((now + self._to_epoch_s) * 1000),
-            error=None if ending.code == 0 else f"{ending}, and its restart policy leaves it stopped",
+            error=failure and f"{failure}, and its restart policy leaves it stopped",
         )
-        slot.ever_ready |= ending.code == 0
         return [e.WriteFinalExits(dict(self.final_exits))]
 
     def clock_stepped(self, step_ms: int) -> None:

@@ -12,15 +12,12 @@ from manor.kernel.files import write_whole
 
 
 class FinalExit(msgspec.Struct, frozen=True, kw_only=True):
-    """The last exit of an instance. It holds only for the entry `config`; a failure only until the next boot."""
+    """The last exit of an instance. It holds only for the entry `config`."""
 
     config: str
     boot_id: str
     at: int  # ms since 1970
     error: str | None = None  # None: it has completed
-
-    def holds_for(self, config: str, boot_id: str) -> bool:
-        return self.config == config and (self.error is None or self.boot_id == boot_id)
 
 
 class _File(msgspec.Struct, kw_only=True):

@@ -48,6 +48,7 @@ class PendingHooks(msgspec.Struct, frozen=True, kw_only=True):
     runs: int = 0  # finished so far
     failure: str | None = None  # of the first of `post_start`
     retry_at: float = 0.0
+    is_layer_kept: bool = False  # so what `post_start` has written outlasts a crash
 
     @classmethod
     def of(cls, config: ContainerConfig) -> PendingHooks:

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.lithos import events as e
 from manor.lithos.events import Actions
 from manor.lithos.formats.output import log_of
@@ -56,8 +58,10 @@ def adopt(slot: Slot, record: Record, now: float, *, heard: bool) -> Actions:
     return actions
 
 
-def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, output: Path) -> Record:
+def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, output: Path, is_set_up: bool) -> Record:
     config = instance.container
+    post_start = () if is_set_up else config.post_start
+    is_layer_kept = bool(config.writable_root_on_disk and instance.entry.keep_layers)
     return Record(
         name=str(instance.name),
         owner="master",
@@ -72,7 +76,7 @@ def new_record(instance: Instance, now: float, *, boot_id: str, cgroup: str, out
         restart_process_only=config.restart_process_only,
         kill_timeout=config.kill_timeout,
         pre_stop_delay=config.pre_stop_delay,
-        hooks=PendingHooks.of(config),
+        hooks=replace(PendingHooks.of(config), post_start=post_start, is_layer_kept=is_layer_kept),
         stop_signal=config.stop_signal,
         kill_if_unhandled=config.kill_if_unhandled,
         normal_exit_codes=config.normal_exit_codes,
