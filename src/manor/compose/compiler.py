@@ -24,7 +24,7 @@ from manor.compose.mounts import Mounts
 from manor.compose.orphans import find_orphans, with_orphans
 from manor.compose.parser.model import Data, Diagnostics, Project
 from manor.compose.ports import check_routes, shared_networks
-from manor.compose.records import daemon_record, image_source, recorded_external_volumes
+from manor.compose.records import daemon_record, image_source, migration_retries, recorded_external_volumes
 from manor.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.compose.secret_files import check_secret_files
 from manor.compose.service import Service, Target
@@ -282,6 +282,7 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
         overrides["optional-command"] = True
     record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
     record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
+    record = replace(record, max_retries=migration_retries(service))
     return [*processes, _Process(service.name, service.is_command, record, declaration)]
 
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from manor.compose.mounts import external_volumes, is_switched_on, volume_name
 from manor.compose.parser.model import Project
 from manor.compose.ports import listening_ports
+from manor.compose.process import restart_policy
 from manor.compose.scheduling import awaited_daemons, is_paced_by_readiness, only_started_daemons
 from manor.compose.service import Service
 from manor.compose.spec import ProjectSpec
@@ -34,6 +35,12 @@ def daemon_record(
         hostname=hostname_record(service.project.spec, service.name, service.target.kept_hostnames),
         assets=_assets_setting(service),
     )
+
+
+def migration_retries(service: Service) -> int | None:
+    """Return how often Docker would start an awaited job again after a failure, or None if there is no limit."""
+    policy = restart_policy(service) if service.runs_before_deploy else None
+    return 0 if policy is None or policy.condition == "no" else policy.limit
 
 
 def _assets_setting(service: Service) -> str | None:

@@ -133,7 +133,7 @@ class Releases:
 
 
 def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the release as an older manor made it. Mount points, ports and bases only repeat what its images say."""
+    """Return the release as an older manor made it. The rest repeats its images, or only serves a first run."""
     stripped = copy.deepcopy(release)
     for processes in (stripped.get("daemons"), stripped.get("commands")):
         for process in processes.values() if isinstance(processes, dict) else ():
@@ -142,6 +142,7 @@ def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
             if isinstance(process, dict):
                 process.pop("named_ports", None)
                 process.pop("untracked_bases", None)
+                process.pop("max_retries", None)
     return stripped
 
 

@@ -154,7 +154,7 @@ class Restart(Action, frozen=True, kw_only=True, tag="restart"):
 
 
 class Migrate(Action, frozen=True, kw_only=True, tag="migrate"):
-    """Run the migrations of the current `version` again, if a volume's content was replaced since they ran."""
+    """Run the migrations of the current `version` again, if they failed or a volume's content was replaced since."""
 
     version: str | None
 

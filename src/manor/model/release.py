@@ -71,6 +71,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         restarts_with: the daemons in its `after` whose replacement replaces it too, once they are ready.
         min_age_once: after one instance has reached `min-age`, the others count as soon as they are ready.
         start_ahead: while new instances wait for `min-age`, further ones start, up to one for each node.
+        max_retries: how often a Compose project's migration may fail in a first deployment, if that is limited.
         architecture: that of its image. Without one, it may be placed on any node.
         assets: `DIRECTORY:URL_PATH` of its public files; see `ingress/assets.py`.
         named_volumes: the volumes that its container config mounts.
@@ -96,6 +97,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     restarts_with: list[str] = []
     min_age_once: bool = False
     start_ahead: bool = False
+    max_retries: int | None = 0
     architecture: str | None = None
     source: ImageSource | None = None
     hostname: HostnameRecord | None = None

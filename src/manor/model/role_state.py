@@ -80,6 +80,19 @@ class Predecessor(_Fixed, frozen=True, kw_only=True):
     passed_first_check: bool = False
 
 
+class Completion(_Fixed, frozen=True, kw_only=True):
+    """The instances of a daemon that have all exited with 0."""
+
+    entry: str
+    count: int
+
+    # For a `per-node` daemon, the ids of the nodes on which `count` instances have completed.
+    nodes: list[str] = []
+
+    # Some exited with an error instead, which their restart policy makes final.
+    has_failed: bool = False
+
+
 class Update(_State, kw_only=True):
     """An update in progress, from slot `source` to slot `target`."""
 
@@ -125,6 +138,9 @@ class Update(_State, kw_only=True):
     # The target's changed daemons that have been ready on a volume.
     served: list[str] = []
     predecessors: dict[str, Predecessor] = {}
+
+    # The completions of the source that those of the target have replaced.
+    completed_before: dict[str, Completion] = {}
 
     # How many starts of each daemon do not count as failures, because a service that it needs was down.
     excused_starts: dict[str, int] = {}
@@ -332,16 +348,6 @@ class Scaling(_Fixed, frozen=True, kw_only=True):
     low_max: int = 0
 
 
-class Completion(_Fixed, frozen=True, kw_only=True):
-    """The instances of a daemon that have all exited with 0."""
-
-    entry: str
-    count: int
-
-    # For a `per-node` daemon, the ids of the nodes on which `count` instances have completed.
-    nodes: list[str] = []
-
-
 class Run(_Fixed, frozen=True, kw_only=True):
     """A one-shot job that was requested and is not known to have finished."""
 
@@ -429,6 +435,7 @@ class RoleState(_State, kw_only=True):
     preparing: int = 0
     preparing_run: str | None = None
     preparing_tries: int = 0
+    preparing_errors: dict[str, str] = {}  # command -> why it failed, if it is not tried again
 
     # The versions that were rolled back. An operator has acknowledged the failures before `dismissed_ts`.
     failed: dict[str, Failure] = {}

@@ -5,12 +5,16 @@ from types import SimpleNamespace
 
 import pytest
 
+from manor.model.schedule_parts import Schedule
+from manor.model.views.migrations import pending_jobs
+from tests.compose.unbuilt_release import unbuilt_release
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,
     edit_input,
     release,
     role,
+    running,
     settle,
     simulate,
     site,
@@ -176,3 +180,25 @@ def test_a_cron_job_that_is_due_during_a_drain_runs_late_within_its_deadline(dra
     after(play, drained_minutes)
     play.act(role="_cluster", action="active_node", node="n1")
     assert len({id for round in play.rounds(2) for id in state(round).get("runs", ())}) == runs
+
+
+@pytest.mark.parametrize(("restart", "count"), [("", 1), ("restart: 'no'", 1), ("restart: 'on-failure:2'", 3)])
+def test_a_first_migration_that_fails_runs_as_often_as_in_docker(tmp_path, restart, count):
+    text = "services: {web: {image: app, depends_on: {seed: {condition: service_completed_successfully}}},"
+    play = simulate("schema: 1\nroles: {}")
+    play.runtime["shop"] = {"v1": unbuilt_release(tmp_path, f"{text} seed: {{image: app, {restart}}}}}").metadata}
+    is_failing = True
+
+    def fail(document):
+        for node in document["nodes"].values():
+            for job in node["report"]["jobs"].values() if is_failing else ():
+                job.update(status="failed", exit=1)
+
+    edit_input(play, fail)
+    assert role(after(play, 5), "shop")["given_up"] == {"seed": "failed: exit status 1"}
+    assert len(runs(play)) == count and pending_jobs(Schedule(play.schedule), "shop") == ("seed",)
+
+    is_failing = False
+    assert answer_to(play, role="shop", action="migrate", version="v1")["ok"]
+    assert "given_up" not in role(after(play, 1), "shop")
+    assert len(runs(play)) == count + 1 and len(running(play)) == 1

@@ -228,6 +228,31 @@ def test_neither_an_update_nor_its_rollback_runs_the_old_version_again(play, sta
 
 
 @pytest.mark.parametrize("node_count", [3])
+@pytest.mark.parametrize("mode", MODES)
+def test_an_automatic_rollback_does_not_repeat_what_the_update_has_replaced(play, states, mode):
+    states.update(seed="completed", seed3="completed", web3="starting")
+    deploy_seed(play, "v2", mode)
+    settle(play)
+    deploy_seed(play, "v3", mode, "seed3", web="web3")
+    assert "seed" not in {image for _, image in runs_during(play, 3)}
+    assert role(settle(play))["version"] == "v2" and seed_state(play) == "completed"
+
+
+@pytest.mark.parametrize("node_count", [3])
+@pytest.mark.parametrize("event", ["drain", "death"])
+def test_a_command_that_has_failed_for_good_does_not_run_on_another_node(play, states, event):
+    update(play, "v2", seed={"image": "seed", "named_ports": []})
+    settle(play)
+    states["seed"] = "failed"
+    assert leave_and_return(play, hosts_of(play)[0], event) == []
+    assert (seed_state(play), summary(play).given_up) == ("failing", {"seed": "has failed"})
+    del states["seed"]
+    answer_to(play, role="site", action="restart", daemon="seed")
+    settle(play)
+    assert (seed_state(play), summary(play).given_up) == ("running", {})
+
+
+@pytest.mark.parametrize("node_count", [3])
 def test_a_service_that_completes_during_an_update_is_not_moved(play, states):
     states["seed"] = "completed"
     deploy_seed(play, "v2", "counted", web="web2")

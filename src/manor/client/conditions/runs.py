@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from manor.client.conditions.reports import require_reports
 from manor.client.conditions.services import awaited_start, changing_nodes, combine, is_stuck, settles_within_s
 from manor.client.conditions.settling import StateAges
+from manor.client.conditions.updates import SEEN_WITHIN_S
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.wait import EVERY_S, Done, Failed, Outcome, Waiting
 from manor.model.rules.starts import STARTED_AFTER_MS
@@ -76,6 +77,9 @@ def setup_finished(project: str, version: str | None, snapshot: ClusterSnapshot)
         return Waiting(f"the release of {project} to be scheduled", remedy="see `manor status`")
     if state.preparing_ts is None:
         return Done(None)
+    # A node that lags behind may still have the failure of the last attempt.
+    if (failed := min(state.preparing_errors, default=None)) and snapshot.waited_s >= SEEN_WITHIN_S:
+        return Failed(f"{failed} has failed; {_remedy(project, failed)}")
     services = view.services(project)
     for name, service in services.items():
         last = service.job.last if service.job and not service.job.running else None

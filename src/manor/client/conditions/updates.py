@@ -98,7 +98,8 @@ class MigrationsOver(msgspec.Struct):
             remedy = "see `manor status`, and deploy again"
             return Waiting(what, remedy=remedy, within_s=math.inf if is_running else UPDATE_WITHIN_S)
         state = view.schedule.state_of(self.project)
-        if state is not None and state.preparing_ts is not None:
+        is_lagging = state is not None and bool(state.preparing_errors) and snapshot.waited_s < SEEN_WITHIN_S
+        if state is not None and state.preparing_ts is not None and not is_lagging:
             return Done(None)
         is_pending = bool(pending_jobs(view.schedule, self.project))
         if is_pending and not self._has_begun and snapshot.waited_s < SEEN_WITHIN_S:  # the node may lag behind

@@ -30,9 +30,9 @@ def has_run_since(schedule: Schedule, key: str, time: int) -> bool:
 
 
 def pending_jobs(schedule: Schedule, project: str) -> tuple[str, ...]:
-    """Return the migrations that a deployment must run even without a change, because data was replaced."""
+    """Return the migrations that a deployment must run even without a change: data was replaced, or they failed."""
     role = schedule.role(project)
-    return tuple(role.migrations) if role.unmigrated_volumes else ()
+    return tuple(role.migrations if role.unmigrated_volumes else schedule.partial_state_of(project).preparing_errors)
 
 
 def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[str]:

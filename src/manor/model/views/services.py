@@ -144,6 +144,8 @@ class ClusterServices(msgspec.Struct, frozen=True, dict=True):
             state = "stopping"
         elif not instances and scheduled and name in scheduled.completed:
             state = "completed"
+            if scheduled.completed[name].has_failed:
+                state, error = "failing", "it has failed, and its restart policy leaves it stopped"
         elif not instances and role.waits_for and not (manual and manual.count == 0):
             state, error = "starting", f"waits for {role.waits_for}"
         elif not instances and scheduled and scheduled.will_start(name) and not (manual and manual.count == 0):

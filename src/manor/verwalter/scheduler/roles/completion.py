@@ -5,15 +5,19 @@ replacement would do the work again, such as seeding a database.
 
 A daemon with a cluster-wide count has completed when all its instances have. A `per-node` one completes node by node,
 so a new node still runs it. A change, a restart or another count runs the daemon again.
+
+A worker that has failed for good stays where it is, so that it is reported. If it has to leave, it is recorded too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
+from manor.model.responses import Phase
 from manor.model.role_state import Completion
 from manor.model.rules.nodes import COMPLETED, Node
 from manor.model.rules.role import RoleRound
+from manor.model.rules.workers import is_worker
 from manor.verwalter.scheduler.roles.volumes import locate_daemon
 
 
@@ -24,6 +28,8 @@ def without_completed(role: RoleRound, daemon: str, wanted: int) -> int:
     placed = _placed(role, daemon, slot)
     if wanted and sum(placed.values()) == wanted and all(has_completed_on(role, daemon, slot, host) for host in placed):
         _record(role, daemon, Completion(entry=role.entry(daemon, slot), count=wanted))
+    elif wanted and sum(placed.values()) == wanted and _leaves_after_failure(role, daemon, slot):
+        _record(role, daemon, Completion(entry=role.entry(daemon, slot), count=wanted, has_failed=True))
     return _count_staying(role, daemon, slot) if is_completed(role, daemon) else wanted
 
 
@@ -64,15 +70,24 @@ def has_left_node(role: RoleRound, daemon: str, slot: str, host: str) -> bool:
     return _identity(role.nodes[host]) in role.state.completed[daemon].nodes
 
 
-def has_completed_on(role: RoleRound, daemon: str, slot: str, host: str) -> bool:
+def _leaves_after_failure(role: RoleRound, daemon: str, slot: str) -> bool:
+    placed = _placed(role, daemon, slot)
+    has_ended = all(has_completed_on(role, daemon, slot, host, or_failed=True) for host in placed)
+    if not has_ended or role.state.update is not None or not is_worker(role, daemon):
+        return False
+    return _count_staying(role, daemon, slot) < sum(placed.values())
+
+
+def has_completed_on(role: RoleRound, daemon: str, slot: str, host: str, *, or_failed: bool = False) -> bool:
     """Return whether a node reports all instances that are placed on it as completed."""
+    states = (COMPLETED, "failed") if or_failed else (COMPLETED,)
     setup = role.state.slots[slot].daemons.get(daemon)
     node = role.nodes.get(host)
     if setup is None or node is None:
         return False
     for name in role.instance_names(daemon, slot, host, _placed(role, daemon, slot)[host]):
         instance = (node.instances or {}).get(f"{role.sandbox}/{name}")
-        if instance is None or instance.state != COMPLETED or instance.image not in ("", setup.image):
+        if instance is None or instance.state not in states or instance.image not in ("", setup.image):
             return False
     return True
 
@@ -92,11 +107,24 @@ def _identity(node: Node) -> str:
 
 
 def _record(role: RoleRound, daemon: str, completion: Completion) -> None:
+    update, known = role.state.update, role.state.completed.get(daemon)
+    if (
+        update is not None
+        and known is not None
+        and known.entry == role.entry(daemon, update.source) != completion.entry
+    ):
+        update.completed_before = {**update.completed_before, daemon: known}
     role.state.completed = dict(sorted({**role.state.completed, daemon: completion}.items()))
 
 
 def _forget_other_count(role: RoleRound, daemon: str, count: int, *, is_per_node: bool) -> None:
-    """Drop the record unless it is about one of the daemon's present versions, with this count."""
+    """Drop the record unless it is about one of the daemon's present versions, with this count.
+
+    An update that is undone first gets back the record that it had replaced.
+    """
+    update = role.state.update
+    if update is not None and update.phase is Phase.REVERTING and daemon in update.completed_before:
+        _record(role, daemon, update.completed_before[daemon])
     completion = role.state.completed.get(daemon)
     if completion is None:
         return

@@ -1,4 +1,8 @@
-"""Run a first version's migrations. There is nothing to roll back to, so one that fails is tried again."""
+"""Run a first version's migrations.
+
+There is nothing to roll back to. A native role's migration is tried again until it succeeds. A Compose project's is
+tried as often as its `restart` says, and then waits for the next deployment.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ RETRY_MS: Final = (1_000, 10_000)
 
 
 def prepare_first(role: RoleRound) -> bool:
-    """Run a first version's migrations; True when they are done. They are retried while the database starts."""
+    """Run a first version's migrations; True when they are done."""
     state, steps = role.state, role.declaration.steps
     while state.preparing_ts is not None:
         if (wait := find_partner_migrations(role)) is not None:
@@ -29,8 +33,11 @@ def prepare_first(role: RoleRound) -> bool:
             state.preparing, state.preparing_run = state.preparing + 1, None
             state.preparing_ts, state.preparing_tries = 0, 0
             continue
-        role.waits_for = f"{step.run}{f', which failed: {ended.text}' if ended is not None else ''}"
-        if state.preparing_run is not None and ended is None:
+        if ended is not None and not _may_retry(role, step.run):
+            state.preparing_run, state.preparing_errors = None, {step.run: ended.text}
+        failure = state.preparing_errors.get(step.run) if ended is None else ended.text
+        role.waits_for = step.run if failure is None else f"{step.run}, which failed: {failure}"
+        if state.preparing_errors or (state.preparing_run is not None and ended is None):
             return False
         if down := [daemon for daemon in role.declaration.commands[step.run].after if not is_up(role, daemon)]:
             role.waits_for = f"{down[0]}, which {step.run} needs"
@@ -38,7 +45,7 @@ def prepare_first(role: RoleRound) -> bool:
         if (earlier := jobs.unfinished_run(role, step.run)) is not None:
             role.waits_for = earlier
             return False
-        retry_ts = state.preparing_ts + min(RETRY_MS[0] << state.preparing_tries, RETRY_MS[1])
+        retry_ts = state.preparing_ts + min(RETRY_MS[0] << min(state.preparing_tries, 10), RETRY_MS[1])
         if role.now < retry_ts:
             role.wake(retry_ts)
             return False
@@ -47,9 +54,17 @@ def prepare_first(role: RoleRound) -> bool:
             role.waits_for = f"{step.run}: {jobs.why_not_startable(role, step.run, state.slot)}"
             # No timer is needed, because a node's report triggers the next round.
             return False
-        state.preparing_ts, state.preparing_tries = role.now, min(state.preparing_tries + 1, 10)
+        state.preparing_ts, state.preparing_tries = role.now, state.preparing_tries + 1
         return False
     return True
+
+
+def _may_retry(role: RoleRound, command: str) -> bool:
+    release = role.release_in(role.state.slot)
+    if release.project is None or command not in release.commands:
+        return True
+    limit = release.commands[command].max_retries
+    return limit is None or role.state.preparing_tries <= limit
 
 
 def needed_first(role: RoleRound) -> list[str]:

@@ -134,7 +134,7 @@ def _force_version(role: RoleRound, action: actions.ForceVersion) -> str:
     if state.update is not None and role.incoming_version not in (None, version, state.version):
         abandoned = Failure(ts=role.now, reason=f"replaced by {version}", manual=True)
         slots.reject(role, state.slots[state.update.target].version, abandoned)
-    state.preparing_ts, state.preparing_run = None, None
+    state.preparing_ts, state.preparing_run, state.preparing_errors = None, None, {}
     slots.replace(
         role,
         slot,
@@ -326,6 +326,11 @@ def _migrate(role: RoleRound, action: actions.Migrate) -> str:
     state = role.state
     if action.version != state.version:
         raise ActionRefused(f"the current version is {state.version}; deploy again")
+    if state.preparing_errors:
+        state.preparing_errors, state.preparing_tries = {}, 0
+        if unmigrated_volumes(role):
+            state.preparing = 0
+        return f"migrations of {state.version}"
     if not unmigrated_volumes(role):
         return "the migrations have run already"
     _end_lingering_update(role)

@@ -237,10 +237,12 @@ def _details(role: RoleRound, placed: Mapping[str, Placed]) -> _Details:
 
 
 def _given_up(role: RoleRound) -> dict[str, str]:
-    """Return the daemons that no command need wait for, with the reasons."""
+    """Return the daemons and migrations that no command need wait for, with the reasons."""
     update = role.state.update
     if update is None:
-        return {fault.subject: fault.text for fault in find_wrong_ports(role)}
+        failed = {command: f"failed: {text}" for command, text in role.state.preparing_errors.items()}
+        failed |= {daemon: "has failed" for daemon, ended in role.state.completed.items() if ended.has_failed}
+        return failed | {fault.subject: fault.text for fault in find_wrong_ports(role)}
     return {} if update.unready is None or update.given_up is None else {update.unready: update.given_up}
 
 

@@ -42,6 +42,7 @@ def begin(role: RoleRound, version: str, *, auto: bool = False, restart: Contain
         # The old entries go at once, because one that lithos refuses would block the new ones too.
         replace(role, target, version, auto=auto, restart=restart)
         state.preparing_ts, state.preparing, state.preparing_run, state.preparing_tries = 0, 0, None, 0
+        state.preparing_errors = {}
         return
     _fill(role, target, version, restart=restart)
     state.update = Update(

@@ -120,7 +120,8 @@ def is_up(role: RoleRound, daemon: str) -> bool:
     """Return whether the current version of a daemon is ready, or has completed."""
     slot = role.state.slot
     ready = role.ready(daemon, slot, role.placed(daemon, slot), since=role.state.version_ts)
-    return ready > 0 or daemon in role.state.completed
+    completion = role.state.completed.get(daemon)
+    return ready > 0 or (completion is not None and not completion.has_failed)
 
 
 def _hold(role: RoleRound, update: Update, hold_s: float) -> Wait | None:

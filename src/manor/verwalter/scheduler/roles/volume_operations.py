@@ -87,7 +87,7 @@ def _require_no_migration(operation: Operation, roles: Collection[RoleRound]) ->
     for role in roles:
         if role.sandbox not in sandboxes:
             continue
-        if role.state.preparing_ts is not None and role.state.preparing_tries:
+        if role.state.preparing_ts is not None and role.state.preparing_tries and not role.state.preparing_errors:
             raise ActionRefused(
                 f"the migration of {role.name} is retried until it succeeds, also on the new data;"
                 f" run `manor down -p {role.name}`, repeat this, and then deploy"
