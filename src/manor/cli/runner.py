@@ -165,6 +165,7 @@ class Command(Struct, frozen=True):
             with protocol_check.applying(rule_of(chosen_parser.prog.removeprefix("manor "), options)), cleanup:
                 status: int = _run(chosen.run, context)
             sys.stdout.flush()
+            changes.require_no_loss()
         except ManorError as error:
             _report_failure(parser, context, str(error))
             return _exit_status(error)

@@ -19,6 +19,7 @@ NONE_MADE: Final = "nothing was changed"  # for `Command.interrupted`, if the co
 class _Record(msgspec.Struct, frozen=True):
     text: str
     is_made: bool
+    is_loss: bool = False
 
 
 _records: dict[str, _Record] = {}
@@ -31,6 +32,16 @@ def pending(subject: str, text: str) -> None:
 
 def made(subject: str, text: str) -> None:
     _records[subject] = _Record(text, is_made=True)
+
+
+def lost(volume: str, text: str) -> None:
+    """Record that a volume has lost writes. The command then fails, unless it goes on to replace or delete that."""
+    _records[volume] = _Record(text, is_made=True, is_loss=True)
+
+
+def require_no_loss() -> None:
+    if volumes := [subject for subject, record in _records.items() if record.is_loss]:
+        raise ManorError(f"the command is complete, but writes to {', '.join(volumes)} were lost")
 
 
 @contextlib.contextmanager

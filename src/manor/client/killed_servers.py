@@ -35,8 +35,9 @@ def warning_of_kills(connection: Connection, warn: Say) -> Iterator[None]:
 def warn_of_kill(node: str, server: KilledServer, warn: Say) -> None:
     if (node, server) not in _told:
         _told.add((node, server))
+        volume = f"{server.instance.partition('/')[0]}/{server.volume.lstrip('/')}"
         server = replace(server, instance=name_instance(server.instance))
-        changes.made(f"kill of {server.id}", f"{server.instance} on {node} was killed")
+        changes.lost(volume, f"{server.instance} on {node} was killed")
         warn(server.warning(node))
 
 
