@@ -135,3 +135,10 @@ def test_an_image_on_a_node_is_read_there_in_a_few_requests(tmp_path):
 
     mount = with_databases(project, release, read_files).document["daemons"]["db"]["volume_mounts"]["/data"]
     assert (mount["databases"], len(requests)) == (["/data/appendonlydir"], 2)
+
+
+@pytest.mark.parametrize(("instances", "errors"), [({"per-node": "1"}, 1), ("1", 0)])
+def test_stored_backups_of_a_volume_on_every_node_are_refused(instances, errors):
+    role = {"daemons": {"db": {"instances": instances}}, "backups": {"all": {"schedule": "17 2 * * *"}}}
+    release = release_with(with_mounts(db="all:/data") | {"role": role})
+    assert sum(finding.is_failure for finding in check_dumps(release)) == errors

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from manor.client.connection import Connection
 from manor.deployment.assemble.assets import check_assets
+from manor.deployment.assemble.databases import check_dumps
 from manor.deployment.assemble.executables import check_executables
 from manor.deployment.assemble.overlap_room import find_crowded_updates
 from manor.deployment.assemble.route_check import check_release_routes
@@ -27,6 +28,7 @@ def _admit(connection: Connection, release: BuiltRelease, review: Review) -> Bui
         review.report(check_executables(release.compose, release))
     if release.compose is not None:
         review.report(check_assets(release.compose, release))
+    review.report(check_dumps(release))
 
     present = fetch_role(connection, release.name)
     review.report(check_declarable(connection, release, present))

@@ -38,7 +38,6 @@ from manor.deployment.assemble.compilation import (
     fetch_facts,
     recall_facts,
 )
-from manor.deployment.assemble.databases import check_dumps
 from manor.deployment.assemble.directory_lock import lock_generated_files, make_directories
 from manor.deployment.assemble.finish import finish_release
 from manor.deployment.assemble.from_images import attach_images
@@ -260,7 +259,6 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     review.report(compose_checks.check_built_mounts(compiled, release))
     review.report(findings)
     review.report(compose_checks.check_valueless_variables(project, release))
-    review.report(check_dumps(release))
     review.report(check_secret_files(project, release))
     return with_lost_variables(dataclasses.replace(release, orphans=compiled.kept_orphans), project, facts)
 

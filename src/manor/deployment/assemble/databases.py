@@ -81,9 +81,19 @@ def find_start_first_databases(
 
 
 def check_dumps(release: BuiltRelease) -> Iterator[Finding]:
-    """Yield a hazard for each volume whose backup command cannot see all that is written to it."""
+    """Yield a hazard for each volume whose backup command cannot see all that is written to it.
+
+    A schedule of stored backups that would never take one is an error.
+    """
     services = release.spec.service_mounts
     for volume, backup in release.spec.declared("backups").items():
+        if backup.get("schedule") and any(volume in service.per_node for service in services.values()):
+            yield Finding(
+                Severity.ERROR,
+                f"each node has its own volume `{volume}`, and a `schedule` can back up only a volume on one node",
+                release.name,
+                "remove the `schedule`, and use `manor backup enable`",
+            )
         mounts = [mount for service in services.values() for mount in service.by_path.values()]
         written = {mount.subpath for mount in mounts if mount.volume == volume and not mount.read_only}
         writers = [name for name, service in services.items() if service.may_write(volume)]
