@@ -152,7 +152,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
 
         # An archive without a top directory leaves the volume's owner alone, and `load` waits for the service.
         subprocess.run(["tar", "-czf", tmp_path / "empty.tar.gz", "-T", "/dev/null"], check=True)
-        manor("volumes", "load", "shop/data", str(tmp_path / "empty.tar.gz"))
+        manor("volumes", "load", "shop/data", str(tmp_path / "empty.tar.gz"), "--yes")
         assert in_db("touch /data/writable; ls /data/writable; test ! -e /data/note") == "/data/writable"
 
         manor("backup", "disable", "--yes")

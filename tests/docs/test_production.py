@@ -13,7 +13,6 @@ from manor.config.errors import ManorError
 from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.model.responses import NodeInfo, Problem
 from manor.model.schedule_parts import Schedule
-from manor.model.views.volumes import take_inventory
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -34,14 +33,14 @@ def site(tmp_path, monkeypatch):
         receivers=[],
     )
 
-    def inventory(_):
+    def schedule():
         pins = {key: {"host": "node1", "ts": 1} for key in ("shop/data", "shop/uploads", "shop/cache", "blog/data")}
         for key in ("blog/data", "shop/cache"):
             pins[key]["backups"] = [{"ts": 1, "file": "1.tar.gz", "hosts": ["node1", "node2"]}]
         for key, status in site.statuses.items():
             pins[key]["off_site"] = {"ts": status.last_good}
-        schedule = Schedule({"state": {"_cluster": {"volumes": pins}}})
-        return take_inventory(schedule, {"node1": NodeInfo(), "node2": NodeInfo()})
+        roles = {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}
+        return Schedule({"roles": roles, "state": {"_cluster": {"volumes": pins}}})
 
     def open_cluster(*_, **__):
         addresses = {f"node{number}": address for number, address in enumerate(site.addresses, 1)}
@@ -51,16 +50,14 @@ def site(tmp_path, monkeypatch):
     def respond(*_):
         return Response(id=site.repository, status=NodeBackups(volumes=site.statuses))
 
+    agent = SimpleNamespace(get=lambda *_: {"node1": NodeInfo(), "node2": NodeInfo()})
     selected = [check for check in checks.CLUSTER_CHECKS if check.__name__ in WITHOUT_SSH]
     monkeypatch.setattr(checks, "CLUSTER_CHECKS", selected)
     monkeypatch.setattr("manor.cli.project.kept", lambda: ["default"])
     monkeypatch.setattr(Cluster, "open", open_cluster)
     monkeypatch.setattr(Cluster, "remote", lambda _, host: host)
-    monkeypatch.setattr(Cluster, "any_agent", lambda *_: None)
-    monkeypatch.setattr(
-        VolumeAccess, "schedule", lambda _: Schedule({"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}}})
-    )
-    monkeypatch.setattr(BackupNodes, "inventory", inventory)
+    monkeypatch.setattr(Cluster, "any_agent", lambda *_: agent)
+    monkeypatch.setattr(VolumeAccess, "schedule", lambda _: schedule())
     monkeypatch.setattr(BackupNodes, "call", respond)
     monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[]))
     monkeypatch.setattr(production, "list_receivers", lambda _: site.receivers)

@@ -148,7 +148,7 @@ class Site:
 
     def catch_up(self):
         """Have the nodes upload their WAL and take an increment now."""
-        self.run("backup", "restore", "shop", "--at", "now", "--dry-run")
+        self.run("backup", "restore", "shop", "--at", "now", "--dry-run", "--yes")
 
     def await_writes(self):
         for client in self.clients:

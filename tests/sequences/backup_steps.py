@@ -77,7 +77,7 @@ def restore(run, step):
     If it refuses to choose, or may prefer a lost cluster's data, the operator names the present volume.
     """
     key, volume = step.subject, run.model.volumes[step.subject]
-    words = ["backup", "restore", key, *(["--node", step.node, "--yes"] if step.node else [])]
+    words = ["backup", "restore", key, "--yes", *(["--node", step.node] if step.node else [])]
     plan = run.once(*words, "--dry-run", statuses=(0, 1)).stdout
     if run.model.lost_clusters or "--from-cluster" in plan or "--at now" in plan:
         words += ["--from-cluster", "this", "--at", "now"]

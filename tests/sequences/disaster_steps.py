@@ -54,7 +54,7 @@ def _deploy_clone(run, project):
 def _restore(run, project):
     """The operator names the cluster only if the repository has backups of several others."""
     model = run.model
-    words = ["backup", "restore", project.name]
+    words = ["backup", "restore", project.name, "--yes"]
     if model.has_second_cluster or len(model.lost_clusters) > 1:
         words += ["--from-cluster", model.lost_clusters[-1]]
     if "--at now" in run.once(*words, "--dry-run", statuses=(0, 1)).stdout:  # a volume was deleted and created again

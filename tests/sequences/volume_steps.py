@@ -46,7 +46,7 @@ def restore(run, step):
     It may fail after loading a volume that is not mounted.
     """
     volume = run.model.volumes[step.subject]
-    words = ["volumes", "load", step.subject, volume.backup, *(["--node", step.node, "--yes"] if step.node else [])]
+    words = ["volumes", "load", step.subject, volume.backup, "--yes", *(["--node", step.node] if step.node else [])]
     if tarfile.is_tarfile(volume.backup):
         done = run.manor(*words, statuses=(0,) if run.model.database_of(step.subject) else (0, 1))
     elif (done := run.once(*words, statuses=(0, 1))).returncode:

@@ -45,7 +45,7 @@ def turn_on(node, window_s=86_400):
 
 def pin_volume(node, generation=1, **fields):
     """Add the volume's pin to the schedule."""
-    schedule = node.schedule()
+    schedule = dict(node.schedule().document)
     pins = {KEY: {"host": node.name, "ts": generation, "exists": True, "id": "first", "created_ts": 1, **fields}}
     schedule.setdefault("state", {})["_cluster"] = {"volumes": pins}
     written = node.schedule_file.with_suffix(".new")

@@ -90,13 +90,13 @@ def test_a_project_returns_to_a_moment_and_survives_its_node(tmp_path, monkeypat
         monkeypatch.setenv("MIGRATION", "drop table uploads")
         manor("deploy", "--version", "v2")
         assert "--before v2" in manor("backup", "list", "shop")
-        manor("backup", "restore", "shop", "--before", "v2")
+        manor("backup", "restore", "shop", "--before", "v2", "--yes")
         assert content() == ["1", "2", "and", "1", "2"]
 
         monkeypatch.setenv("MIGRATION", CREATE)
         monkeypatch.setenv("PASSWORD", "two")
         manor("deploy", "-p", "staging")
-        assert f"reaches:  {moment}" in manor("backup", "restore", "shop", "-p", "staging", "--at", moment)
+        assert f"reaches:  {moment}" in manor("backup", "restore", "shop", "-p", "staging", "--at", moment, "--yes")
         assert content("staging") == ["1", "and", "1"]
 
         # The database keeps its password, whatever a release says.

@@ -169,13 +169,13 @@ def test_the_next_node_finishes_a_committed_load(deployed, tmp_path):
     bed.wait_until_healthy()
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
-    load = partial(bed.manor, "volumes", "load", "files", tmp_path / "files.tar.gz")
+    load = partial(bed.manor, "volumes", "load", "--yes", "files", tmp_path / "files.tar.gz")
     with dying_before(bed, "volumes/disk/sealed_copy", "self.volume.swap_in(self._path)", load) as node:
         survivor = bed.cluster.address(bed.others(node)[0])
         assert bed.traffic.lost(survivor) == bed.traffic.acknowledged[-1:]
         assert "a load is complete" in bed.manor("volumes", "wait", "files")
         (operation,) = Schedule(bed.agent().get("/v1/schedule")["data"]).operations.values()
-        bed.manor("volumes", "load", "files", f"{node}:{operation.kept['ledger/files']}")
+        bed.manor("volumes", "load", "--yes", "files", f"{node}:{operation.kept['ledger/files']}")
         assert bed.traffic.lost(survivor) == []
 
 

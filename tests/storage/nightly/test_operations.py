@@ -84,16 +84,16 @@ def test_backups_drills_restores_saves_and_loads(deployed, tmp_path):
 
     bed.manor("backup", "restore", "ledger", "--yes")
     assert uploads(bed) == backed_up != latest
-    bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
+    bed.manor("volumes", "load", "--yes", "files", tmp_path / "files.tar.gz")
     assert uploads(bed) == latest
     node = bed.holder()
     kept = bed.cluster.run(node, "sh", "-c", f"ls -d {attached_path('ledger/files').parent}/.replaced/*").split()
     bed.manor("volumes", "move", "files", bed.others(node)[0])
     for directory, expected in zip(reversed(kept), (backed_up, latest), strict=True):
-        bed.manor("volumes", "load", "files", f"{node}:{directory}")
+        bed.manor("volumes", "load", "--yes", "files", f"{node}:{directory}")
         assert uploads(bed) == expected
     subprocess.run("truncate -s 600M zeros && tar -czf files.tar.gz zeros", shell=True, cwd=tmp_path, check=True)
-    assert "with a larger `size`" in bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz", status=1)
+    assert "with a larger `size`" in bed.manor("volumes", "load", "--yes", "files", tmp_path / "files.tar.gz", status=1)
     assert json.loads(bed.manor("volumes", "--json"))[0]["replicated"]
 
 
@@ -137,10 +137,10 @@ def test_a_load_can_be_undone_after_the_volume_has_left_its_image(deployed, tmp_
     bed.manor("volumes", "save", "files", tmp_path / "files.tar.gz")
     bed.traffic.write(bed.cluster.address("node1"), "uploads", 60)
     latest = uploads(bed)
-    bed.manor("volumes", "load", "files", tmp_path / "files.tar.gz")
+    bed.manor("volumes", "load", "--yes", "files", tmp_path / "files.tar.gz")
     operations = Schedule(bed.agent().get("/v1/schedule")["data"]).operations.values()
     kept = max(operations, key=lambda operation: operation.phase_ts).kept["ledger/files"]
-    undo = ("volumes", "load", "files", f"{bed.holder()}:{kept}")
+    undo = ("volumes", "load", "--yes", "files", f"{bed.holder()}:{kept}")
     bed.deploy({"replicated": False})
     bed.manor("storage", "remove", *bed.storage().unused_images, "--yes")
     assert uploads(bed) != latest
