@@ -1,12 +1,11 @@
 """The client's side of drills, `doctor` and `deploy --backup`. SSH is replaced by a call of the node's real side."""
 
-import tarfile
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from manor.backup import on_node, stored
+from manor.backup import on_node
 from manor.cli.data import backup
 from manor.cli.doctor.production import _check_volumes
 from manor.config.errors import ManorError
@@ -14,12 +13,9 @@ from manor.model.backup_status import NodeBackups, report_backups
 from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import protection_of
 from manor.model.views.volumes import Inventory, VolumeInfo
-from manor.provision.remote import THIS_MACHINE, Remote
-from manor.volume_operations import backup_nodes
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_first import back_up_roles, check_backups
 from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volumes.disk.volume import Volume
 from manor.volumes.pin import VolumePin
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
 
@@ -66,24 +62,6 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
     assert next(_check_volumes(cluster)).message.startswith("shop/spool@a gets no backup")
     assert "but shop/spool@a gets no backup" in next(check_backups(transfer, ["shop"])).message
     assert "`manor backup enable REPOSITORY`" in list(_check_volumes(cluster))[-1].remedy
-
-
-def test_a_stored_backup_travels_from_the_node_that_has_it(tmp_path, monkeypatch):
-    holder, target = make_node(tmp_path / "a", "a"), make_node(tmp_path / "b", "b")
-    (holder.target(KEY).path / "note").write_text("saved")
-    (holder.stored / KEY).mkdir(parents=True)
-    with tarfile.open(holder.stored / KEY / "20261224T180000Z.tar.gz", "w:gz") as archive:
-        archive.add(holder.target(KEY).path, ".")
-    monkeypatch.setattr(backup_nodes, "STORED_DIRECTORY", holder.stored)
-    monkeypatch.setattr(backup_nodes, "UPLOADS_DIRECTORY", target.uploads)
-    monkeypatch.setattr(VolumeAccess, "remote", lambda *_: Remote(THIS_MACHINE))
-    monkeypatch.setattr(BackupNodes, "call", lambda _, host, request: on_node.perform(target, request))
-    transfer = VolumeAccess(None, None, print)
-
-    BackupNodes(transfer).stage(stored.list_stored(holder)[0], KEY, "b")
-    Volume(target.target(KEY).path).activate(transfer.id)
-    assert (target.target(KEY).path / "note").read_text() == "saved"
-    assert not any((target.uploads / KEY).iterdir())
 
 
 def test_a_volume_that_was_deleted_meanwhile_is_an_error_of_its_own():

@@ -17,7 +17,7 @@ from manor.client import changes
 from manor.config.errors import ManorError
 from manor.model.backup_status import BackupFailure
 from manor.model.views.protection import Coverage
-from manor.provision.remote import NodeTooOld, RemoteFailed
+from manor.provision.remote import RemoteFailed
 from manor.volumes.pin import VolumePin
 
 
@@ -190,13 +190,12 @@ def test_a_repository_that_forbids_deletion_gets_a_warning_with_the_remedy(enabl
     assert "forbids deletion" in warning and "s3:DeleteObject" in warning
 
 
-def test_disabling_warns_of_a_failed_upload_but_not_of_a_node_without_continuous_backups(enable, monkeypatch, capsys):
+def test_disabling_warns_of_a_failed_upload(enable, monkeypatch, capsys):
     def remote(login):
-        error = NodeTooOld("older") if login == "old" else RemoteFailed("no route")
-        return SimpleNamespace(login=login, run=mock.Mock(side_effect=error))
+        return SimpleNamespace(login=login, run=mock.Mock(side_effect=RemoteFailed("no route")))
 
     enable("/mnt/backups")
-    survey = SimpleNamespace(logins={"old": "old", "away": "away"}, configured=["old", "away"])
+    survey = SimpleNamespace(logins={"away": "away"}, configured=["away"])
     monkeypatch.setattr(backup_enable, "survey_cluster", lambda *_: survey)
     cluster = SimpleNamespace(file=None, remote=remote)
     backup_enable.disable(SimpleNamespace(options=SimpleNamespace(yes=True), cluster=cluster))

@@ -12,12 +12,12 @@ from manor.cli.nodes.removal import NodeRemoval
 from manor.client import wait
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
-from manor.http.client import Client, Refused
+from manor.http.client import Refused
 from manor.model.responses import Leader, NodeInfo, NodeMode, Status
 from manor.model.schedule_parts import Schedule
 from manor.provision.clusters import Cluster, ClusterFile, Host
 from manor.provision.errors import SetupFailed
-from manor.provision.forgetting import forget_nodes, view_of
+from manor.provision.forgetting import view_of
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Operation, Step
@@ -88,17 +88,6 @@ def test_a_stored_backup_of_a_lost_volume_is_wiped_only_if_the_repository_has_on
     view(pinned("a", backups=stored, off_site={"ts": 6}), **states).require_no_last_backup("b")
     with pytest.raises(SetupFailed, match="b has the newest backup of volume shop/data"):
         view(pinned("a", backups=stored, off_site={"ts": 4}), **states).require_no_last_backup("b")
-
-
-def test_a_survivor_that_is_too_old_to_recover_names_a_way_that_setup_accepts(tmp_path, monkeypatch):
-    def refuse(*_):
-        raise Refused("not found", 404, {})
-
-    monkeypatch.setattr(Client, "send", refuse)
-    survivors = Cluster("c", tmp_path, ClusterFile(hosts=(Host(login="a", name="a", address="192.0.2.1"),)))
-    agent = SimpleNamespace(get=lambda *_: SimpleNamespace(leader=None))
-    with pytest.raises(SetupFailed, match="upgrade the survivors with `manor setup`"):
-        forget_nodes(survivors, agent, ["b"], recover=True)
 
 
 def test_the_last_active_node_is_not_drained_for_removal():
@@ -230,20 +219,6 @@ def test_a_removed_leader_is_awaited_until_another_leads(removal, monkeypatch):
     assert not leaders
 
 
-@pytest.mark.parametrize(("fields", "is_available"), [({"volume_operations": {}}, True), ({}, False)])
-def test_a_node_that_has_yet_to_report_is_not_taken_for_an_old_one(fields, is_available):
-    reports = [None, {"id": "a", "hostname": "a", "at": 0, **fields}]
-
-    @decoding
-    def get(path):
-        if path != "/v1/nodes":
-            return Status(leader=Leader(hostname="a")) if path == "/v1/status" else {"data": {}}
-        return {"a": {"state": "alive", "report": reports.pop(0)}, "b": {"state": "dead"}}
-
-    assert Operations(SimpleNamespace(get=get), None, print).are_available() == is_available
-    assert not reports
-
-
 def test_the_last_node_needs_no_schedule_to_be_removed(removal, monkeypatch):
     requested = []
 
@@ -283,10 +258,14 @@ def test_a_volume_does_not_leave_or_reach_a_node_that_never_reports(monkeypatch,
     assert lines == ["waiting for manor to respond on b"]
 
 
-@pytest.mark.parametrize(
-    ("version", "is_available"), [(None, True), (LAST_REPORT | {"volume_operations": None}, False)]
-)
-def test_another_node_counts_as_old_only_by_its_report(monkeypatch, version, is_available):
-    operations = operations_beside_a_silent_node(monkeypatch, "a", {"state": "unmanaged", "report": version}, [])
-    assert operations.are_available([Step(volume="shop/data", target="a")]) == is_available
+def test_a_silent_node_that_takes_no_part_is_not_awaited(monkeypatch):
+    operations = operations_beside_a_silent_node(monkeypatch, "a", {"state": "unmanaged"}, [])
+    operations.require_participants([Step(volume="shop/data", target="a")])
     assert wait.now() == 0
+
+
+def test_an_operation_is_refused_if_no_majority_can_store_it(monkeypatch):
+    full = {"state": "alive", "report": LAST_REPORT, "errors": {"disk": "No space left on device"}}
+    operations = operations_beside_a_silent_node(monkeypatch, "a", full, [])
+    with pytest.raises(ManorError, match=r"cannot write to the disk of b, .* no volume was changed; free space"):
+        operations.require_participants([Step(volume="shop/data", target="a")])

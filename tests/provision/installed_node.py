@@ -2,11 +2,10 @@
 
 import sys
 
-from manor.features import Feature
 from manor.model.protocol import PROTOCOL
 from manor.provision.remote import THIS_MACHINE, Remote
 
-# Logs the module, and gives it the lithos config of this directory.
+# Notes that it has started, and gives it the lithos config of this directory.
 PYTHON = """#!{python}
 import pathlib, runpy, sys
 from manor.lithos import process_config
@@ -18,18 +17,13 @@ runpy.run_module(sys.argv[0], run_name="__main__")
 """
 
 
-def installed_node(home, modules=None):
-    """`modules` are the files of a release that lists no features."""
+def installed_node(home, protocol=PROTOCOL):
+    """With `protocol=None` it has no such file, like 1.1.0."""
     (home / "bin").mkdir(parents=True)
     (home / "bin/python3").write_text(PYTHON.format(python=sys.executable, home=home))
     (home / "bin/python3").chmod(0o755)
-    if modules is None:
-        (home / "protocol").write_text(f"{PROTOCOL}\n")
-        (home / "features").write_text("\n".join(Feature))
-    for module in modules or ():
-        file = home / "lib/python3.11/site-packages/manor" / module
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.touch()
+    if protocol is not None:
+        (home / "protocol").write_text(f"{protocol}\n")
 
     class Node(Remote):
         def _shell(self, script, options=()):

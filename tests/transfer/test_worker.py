@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -163,6 +164,25 @@ def test_a_move_keeps_every_write_and_deletes_its_source(make_cluster):
     assert_odd_files(cluster.path("n2"))
     assert (cluster.path("n2") / "large").read_bytes() == large and not cluster.path("n1").exists()
     assert read_label(cluster.path("n2")).generation == Schedule(cluster.play.schedule).pins["site/data"].ts > before.ts
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_the_final_pass_sees_writes_that_changed_no_timestamp_and_spares_hard_links(make_cluster, is_linked):
+    cluster, old = make_cluster("data"), random.Random(1).randbytes(300_000)
+    source, new = cluster.path("n1"), old[:50_000] + bytes(100_000) + old[150_000:]
+    (source / "a").write_bytes(old)
+    (os.link if is_linked else shutil.copy)(source / "a", source / "b")
+    os.utime(source / "b", (1, 1))
+    cluster.submit("n2", source="n1")
+    cluster.run(until=lambda: cluster.operation.phase != Phase.PREPARING)
+    staged_inode = (cluster.path("n2").parent / ".incoming/data/data/b").stat().st_ino
+    (source / "b").unlink()
+    (source / "b").write_bytes(new)
+    os.utime(source / "b", (1, 1))
+    cluster.run()
+    assert [(cluster.path("n2") / name).read_bytes() for name in "ab"] == [old, new]
+    assert ((cluster.path("n2") / "b").stat().st_ino == staged_inode) != is_linked
 
 
 @pytest.mark.slow

@@ -20,7 +20,6 @@ from manor.transfer.order import Order, Peer
 from manor.trust.keys import ClusterKeys, generate_key
 from manor.trust.requests import sign
 from manor.trust.tokens import make_token
-from manor.volume_operations.submission import Operations
 from manor.volumes.operation import Progress
 from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster
 from tests.waiting import wait_until
@@ -337,7 +336,7 @@ def test_with_certificates_tokens_and_transfer_workers_are_served(
 
 def check_transfer_workers(cluster: Cluster, agent: Client) -> None:
     """A worker on alpha reports to the leader, and downloads a backup from beta, but only from a trusted one."""
-    wait_until(Operations(agent, None, print).are_available, "operations without the procedure for older nodes")
+    wait_until(lambda: all(node["report"] for node in agent.get("/v1/nodes").values()), "the nodes' reports")
     own_volumes = cluster.directory / "alpha/var/volumes.json"
     wait_until(own_volumes.exists)
     peers = {name: Peer(id=node["id"], address=node["address"]) for name, node in agent.get("/v1/nodes").items()}

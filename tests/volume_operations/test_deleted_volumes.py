@@ -50,7 +50,7 @@ def test_a_node_removal_goes_on_with_the_other_volumes(tmp_path, monkeypatch):
 
 
 def test_a_load_says_that_nothing_was_loaded(monkeypatch):
-    monkeypatch.setattr(Operations, "are_available", lambda *_: True)
+    monkeypatch.setattr(Operations, "require_participants", lambda *_: None)
     with pytest.raises(ManorError, match="shop/data was deleted during the upload, so nothing was loaded"):
         activate(transfer_reading(), KEY, "a")
 

@@ -17,10 +17,12 @@ from manor.cli.data import backup_restore, volumes
 from manor.cli.data.fencing import confirm_and_fence
 from manor.cli.nodes import removal
 from manor.client import changes
+from manor.client.protocol_check import Rule, applying
 from manor.config.errors import ManorError
 from manor.delivery.progress import LinesDisplay
 from manor.findings import report_findings
 from manor.model.actions import ActionResult
+from manor.model.protocol import PROTOCOL
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Cluster, ClusterFile
 from manor.provision.forgetting import view_of
@@ -55,7 +57,7 @@ class Nodes(VolumeAccess):
         self.pin = {"host": "old", "ts": 5, "confirmed": True, "exists": True}
         self.states = {"old": "dead", "new": "alive"}
         self.leader, self.operations_by_id = {"hostname": "new"}, {}
-        self.login = installed_node(directory, ["transfer/launcher.py"] if ssh == "older release" else None)
+        self.login = installed_node(directory, None if ssh == "older release" else PROTOCOL)
         master = {"runtime-dir": str(directory / "run"), "services-file": str(directory / "services.json")}
         (directory / "master.yaml").write_text(json.dumps(master))
         (directory / "sandboxes").mkdir()
@@ -199,7 +201,7 @@ def test_a_command_that_fails_for_certain_lifts_its_fence(tmp_path, monkeypatch,
         lambda nodes: setattr(nodes, "leader", None),
         lambda nodes: nodes.states.pop("old"),
         lambda nodes: write_fence(nodes.directory / "processes/.fences", KEY, 5, OwnVolumes(), "another command"),
-        lambda nodes: write_fence(nodes.directory / "processes/.fences", KEY, 5, OwnVolumes()),  # an older client
+        lambda nodes: write_fence(nodes.directory / "processes/.fences", KEY, 5, OwnVolumes()),
     ],
 )
 def test_the_fence_stays_if_another_node_may_get_the_volume(tmp_path, monkeypatch, doubt):
@@ -274,6 +276,7 @@ def test_a_script_must_confirm_that_an_unreachable_node_is_off(tmp_path, ssh):
 
 
 @pytest.mark.parametrize(("ssh", "cause"), [("older release", "`manor setup`"), ("cannot write", "Not a directory")])
+@applying(Rule.REFUSE)
 def test_a_node_that_runs_and_is_not_fenced_needs_yes(tmp_path, ssh, cause):
     nodes = Nodes(tmp_path, ssh)
     with pytest.raises(ManorError, match="switch old off and repeat this"):
@@ -313,6 +316,7 @@ def test_a_disk_that_is_not_mounted_is_not_taken_for_an_empty_one(tmp_path):
 
 
 @pytest.mark.parametrize("ssh", ["works", "older release"])
+@applying(Rule.REFUSE)
 def test_a_node_that_runs_and_may_have_the_only_copy_is_not_forgotten(tmp_path, monkeypatch, ssh):
     nodes = Nodes(tmp_path, ssh)
     with pytest.raises(ManorError, match=r"nothing was changed; .*`manor node remove old --abandon-volumes`"):

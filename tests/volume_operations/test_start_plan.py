@@ -44,14 +44,12 @@ class Booted(Cluster):
     def restore_elsewhere(self):
         self.act("_cluster", action="unlock_volume", volume=KEY, node=self.other, filled=True)
 
-    def plan(self, knowledge=None, *, is_older=False, is_held=True):
+    def plan(self, knowledge=None, *, is_held=True):
         instances = [
-            InspectedInstance(
-                name=name, is_held=is_held, writes_to_host=name == FILES, volumes=None if is_older else volumes
-            )
+            InspectedInstance(name=name, is_held=is_held, writes_to_host=name == FILES, volumes=volumes)
             for name, volumes in {DB: [KEY], WEB: [], FILES: []}.items()
         ]
-        inspection = Inspection(assigned={KEY: self.label}, instances=instances, is_older=is_older)
+        inspection = Inspection(assigned={KEY: self.label}, instances=instances)
         schedule = self.play.schedule
         knowledge = knowledge or ClusterKnowledge(
             leader=self.other, schedule=Schedule(schedule), pins=Schedule(schedule).pins
@@ -116,11 +114,6 @@ def test_the_copy_of_a_deleted_volume_is_fenced(booted):
     booted.act("_cluster", action="forget_volume", volume=KEY)
     plan = booted.plan()
     assert "was deleted" in reason(plan, DB) and plan.fences == {KEY: booted.label.generation}
-
-
-def test_an_older_node_is_refused_if_no_fence_can_keep_an_instance_down(booted):
-    (refusal,) = [finding for finding in booted.plan(is_older=True).findings if finding.is_failure]
-    assert "shop/files.0" in refusal.message and "`manor setup`" in refusal.remedy
 
 
 def test_without_any_knowledge_everything_starts(booted):

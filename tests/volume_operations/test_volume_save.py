@@ -30,7 +30,7 @@ from manor.volumes.disk.volume import Volume
 getattr(Volume(pathlib.Path(sys.argv[1])), sys.argv[2].replace("-", "_"))()"""
 
 
-def save(tmp_path, target, sizes, *, is_old=False, error=None):
+def save(tmp_path, target, sizes, *, has_space=True, error=None):
     """Record the target's size at each action. The service overwrites its data as soon as it is unlocked."""
     volume = tmp_path / "data"
     volume.mkdir()
@@ -52,21 +52,21 @@ def save(tmp_path, target, sizes, *, is_old=False, error=None):
             assert "lock_volume" in sizes
 
         def on_node(self, node, operation, key):
-            if is_old or error:
-                raise ManorError(error or "unknown operation")
-            return Volume(volume).can_spool()
+            if error:
+                raise ManorError(error)
+            return Volume(volume).can_spool() if has_space else "no"
 
-    report = NodeReport(id="a", hostname="node1", at=0, features=None if is_old else ["spool"])
+    report = NodeReport(id="a", hostname="node1", at=0)
     agent = SimpleNamespace(get=decoding(lambda _: {"node1": NodeInfo(state="alive", report=report)}))
     with target.open("wb") as output:
         write_archive(LocalTransfer(None, agent, print), "shop/data", "node1", output)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_services_start_before_the_download_if_the_node_stores_the_archive(tmp_path, is_old):
+@pytest.mark.parametrize("has_space", [False, True])
+def test_services_start_before_the_download_if_the_node_stores_the_archive(tmp_path, has_space):
     sizes = {}
-    save(tmp_path, tmp_path / "saved", sizes, is_old=is_old)
-    assert (sizes["unlock_volume"] > len(DATA)) == is_old
+    save(tmp_path, tmp_path / "saved", sizes, has_space=has_space)
+    assert (sizes["unlock_volume"] > len(DATA)) != has_space
     with tarfile.open(tmp_path / "saved") as archive:
         assert archive.extractfile("./rows").read() == DATA
     assert {path.name for path in tmp_path.iterdir()} == {"data", "saved"}
@@ -79,7 +79,7 @@ def test_a_full_local_disk_is_not_blamed_on_the_node(tmp_path):
     assert "unlock_volume" in sizes
 
 
-def test_an_error_of_a_current_node_is_reported_before_anything_stops(tmp_path):
+def test_an_error_of_the_node_is_reported_before_anything_stops(tmp_path):
     sizes = {}
     with pytest.raises(ManorError, match="connection lost"):
         save(tmp_path, tmp_path / "saved", sizes, error="connection lost")

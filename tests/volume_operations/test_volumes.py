@@ -2,10 +2,7 @@
 
 import contextlib
 import gzip
-import itertools
 import os
-import random
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -23,12 +20,12 @@ from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo
 from manor.provision.clusters import Host
-from manor.volume_operations import legacy, move
+from manor.volume_operations import move
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.load import LoadPlan, LoadRequest, activate, prepare_load, run_load
-from manor.volume_operations.move import MoveRequest, move_data
+from manor.volume_operations.load import LoadPlan, LoadRequest, prepare_load, run_load
 from manor.volume_operations.save import _new_file, write_archive
 from manor.volume_operations.sources import stage
+from manor.volume_operations.submission import Operations
 from manor.volumes.abandoned_locks import read_abandoned_locks
 from manor.volumes.disk.volume import Volume
 from tests.client.responses import decoding, decoding_method
@@ -40,16 +37,12 @@ pytestmark = pytest.mark.system
 KEY = "site/data"
 
 
-class Killed(BaseException):
-    """Like SIGKILL, it runs no cleanup."""
-
-
 class Nodes(VolumeAccess):
     """Nodes are directories. In each round, the daemon commits a row wherever it runs."""
 
     def __init__(self, directory, names=("data",), options=()):
         super().__init__(None, SimpleNamespace(send_action=self.send_action, get=self.get), print)
-        self.directory, self.rows, self.steps_left = directory, 0, float("inf")
+        self.directory, self.rows = directory, 0
         self.names = names
         self.commands = {}
         self.play = simulate(site(1, f"volumes: [{', '.join(names)}]", *options))
@@ -58,19 +51,19 @@ class Nodes(VolumeAccess):
             (directory / host / "master.yaml").write_text("{}")
             sandbox = f"image-dir: /images\nown-ids: true\nvolumes-dir: {self.data(host).parent}\n"
             (directory / host / "sandboxes/site.yaml").write_text(sandbox)
-        older = {"n1": ["verwalter/volume_files.py"]}
-        self.remote = {host: installed_node(directory / host, older.get(host)) for host in self.play.machines}.get
+        self.remote = {host: installed_node(directory / host) for host in self.play.machines}.get
         for name in names:
             self.data("n1", name).mkdir(parents=True)
         edit_input(self.play, self.write_and_report)
         settle(self.play)
 
-    def move(self, key, target):
-        move_data(self, MoveRequest(volume=key, target=target))
-
     def load(self, key, node, archive):
         self.on_node(node, "extract-gzip", key, stdin=archive)
-        activate(self, key, node)
+        self.activate()
+
+    def activate(self):
+        """Swap in what is staged on n1. tests/transfer has the nodes' workers, which do that in a cluster."""
+        Volume(self.data("n1")).activate(self.id)
 
     def data(self, host, name="data"):
         return self.directory / host / "volumes" / name
@@ -83,35 +76,17 @@ class Nodes(VolumeAccess):
             present = [name for name in self.names if self.data(host, name).exists()]
             node["report"]["sandboxes"]["site"]["volumes"] = present
 
-    def step(self):
-        self.steps_left -= 1
-        if self.steps_left < 0:
-            raise Killed
-
     def send_action(self, action):
-        self.step()
         return answer_to(self.play, **action)
 
     @decoding_method
     def get(self, path):
         if path == "/v1/status":
             return Status(leader=Leader(hostname="n1"))
-        if path == "/v1/nodes?brief=1":  # none is known to be too old to spool an archive
-            return {}
-        if path == "/v1/nodes":  # too old for operations
+        if path.startswith("/v1/nodes"):
             report = {"id": "n1", "hostname": "n1", "at": 0, "commands": self.commands}
             return {"n1": {"report": report}}
         return {"data": self.play.round().outcome.data}
-
-    def on_node(self, node, operation, key, **streams):
-        if operation not in ("state", "staged-links"):
-            self.step()
-        return super().on_node(node, operation, key, **streams)
-
-    def command(self, node, operation, key):
-        if operation.startswith("send"):
-            self.step()
-        return super().command(node, operation, key)
 
     def assert_serves_all_rows_on(self, host):
         settle(self.play)
@@ -197,55 +172,6 @@ def assert_odd_files(data):
     assert (data.stat().st_uid, data.stat().st_gid, data.stat().st_mode & 0o7777) == (999, 998, 0o700)
 
 
-def test_a_move_keeps_owners_links_and_writes_that_changed_no_timestamp(tmp_path):
-    nodes = Nodes(tmp_path)
-    add_odd_files(nodes.data("n1"))
-    file = nodes.data("n1") / "a file"
-    os.utime(file, (1, 1))
-    nodes.say = lambda text: text.startswith("stopping") and (file.write_text("new"), os.utime(file, (1, 1)))
-    nodes.move(KEY, "n2")
-    nodes.assert_serves_all_rows_on("n2")
-    assert_odd_files(nodes.data("n2"))
-    assert (nodes.data("n2") / "a file").read_text() == "new"
-
-
-@pytest.mark.parametrize("linked", [False, True])
-@pytest.mark.slow
-def test_the_final_pass_writes_in_place_unless_that_would_change_a_hard_link(tmp_path, linked):
-    nodes, old = Nodes(tmp_path), random.Random(1).randbytes(300_000)
-    source, new, inodes = nodes.data("n1"), old[:50_000] + bytes(100_000) + old[200_000:] + old[:9], []
-    (source / "a").write_bytes(old)
-    (os.link if linked else shutil.copy)(source / "a", source / "b")
-
-    def change(text):
-        if text.startswith("stopping"):
-            inodes.append((nodes.data("n2").parent / ".incoming/data/data/b").stat().st_ino)
-            (source / "b").unlink()
-            (source / "b").write_bytes(new)
-
-    nodes.say = change
-    nodes.move(KEY, "n2")
-    assert [(nodes.data("n2") / name).read_bytes() for name in "ab"] == [old, new]
-    assert ((nodes.data("n2") / "b").stat().st_ino in inodes) != linked
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_a_move_that_is_killed_at_any_step_loses_no_row_and_can_be_repeated(tmp_path):
-    for steps in itertools.count(3):  # before that, nothing is locked or visible
-        nodes = Nodes(tmp_path / str(steps))
-        nodes.steps_left = steps
-        try:
-            nodes.move(KEY, "n2")
-            break
-        except Killed:
-            after(nodes.play, 3)
-        nodes.steps_left, nodes.id = float("inf"), "again"
-        nodes.move(KEY, "n2")
-        nodes.assert_serves_all_rows_on("n2")
-    assert steps > 8
-
-
 def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_path):
     nodes, whole, cut = Nodes(tmp_path), tmp_path / "whole", tmp_path / "cut"
     data = nodes.data("n1")
@@ -263,44 +189,6 @@ def test_load_restores_a_saved_archive_and_a_truncated_one_changes_nothing(tmp_p
         nodes.load(KEY, "n1", file)
     assert_odd_files(data)
     assert not (data / "later").exists() and len(list(data.parent.glob(".replaced/*/later"))) == 1
-
-
-def stage_new_content(nodes, name):
-    with Volume(nodes.data("n1", name)).staging(nodes.id) as data:
-        (data / "new").touch()
-
-
-@pytest.mark.slow
-def test_half_a_swap_keeps_the_service_stopped_beyond_the_lease_and_can_be_completed(tmp_path):
-    nodes = Nodes(tmp_path, ("data", "files"))
-    (nodes.data("n1", "files") / "old").touch()
-    stage_new_content(nodes, "data")
-    with pytest.raises(ManorError, match="services of site/files stay stopped"):
-        legacy.swap_in(nodes, {KEY: "n1", "site/files": "n1"}, "a restore")
-    assert all(pin.lock for pin in nodes.pins().values())
-    after(nodes.play, 3)
-    assert not running(nodes.play)
-    assert os.listdir(nodes.data("n1")) == ["new"]
-
-    stage_new_content(nodes, "files")
-    legacy.swap_in(nodes, {"site/files": "n1"}, "a restore")
-    settle(nodes.play)
-    assert running(nodes.play)
-    assert os.listdir(nodes.data("n1", "files")) == ["new"]
-    assert sorted(file.name for file in tmp_path.glob("n1/volumes/.replaced/*/*")) == ["old", "rows"]
-
-
-@pytest.mark.slow
-def test_a_volume_that_is_still_mounted_keeps_the_others_from_being_swapped(tmp_path):
-    nodes = Nodes(tmp_path, ("data", "files"))
-    for name in nodes.names:
-        stage_new_content(nodes, name)
-    words = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" "$0"; echo; exec cat', nodes.data("n1", "files")]
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as user:
-        user.stdout.readline()
-        with pytest.raises(ManorError, match="in use by process"):
-            legacy.swap_in(nodes, {KEY: "n1", "site/files": "n1"}, "a restore")
-    nodes.assert_serves_all_rows_on("n1")
 
 
 @pytest.mark.parametrize("subpath", ["", "a/b"])
@@ -343,13 +231,11 @@ def test_a_load_gives_way_to_a_later_upload_before_it_involves_the_cluster(tmp_p
         stage(nodes, KEY, "n1", tmp_path / name)
 
     nodes.id = ids["first"]
-    nodes.steps_left = 1  # only the query of the node
     with pytest.raises(ManorError, match="another command is replacing the content of site/data"):
         run_load(nodes, LoadPlan(volume=VolumeInfo(KEY, "n1"), node="n1"))
 
     nodes.id = ids["second"]
-    nodes.steps_left = float("inf")
-    activate(nodes, KEY, "n1")
+    nodes.activate()
     assert (nodes.data("n1") / "rows").read_text().startswith("second")
 
 
@@ -369,7 +255,7 @@ def test_load_takes_a_directory_here_or_on_a_node_and_a_missing_one_changes_noth
     source.mkdir()
     add_odd_files(source)
     stage(nodes, KEY, "n1", Path(f"{place}{source}"))
-    activate(nodes, KEY, "n1")
+    nodes.activate()
     assert_odd_files(nodes.data("n1"))
     assert_odd_files(source)
 
@@ -441,6 +327,7 @@ def test_a_volume_does_not_move_where_its_service_has_no_room(tmp_path):
 def test_a_move_confirms_each_volume(tmp_path, monkeypatch, capsys):
     nodes = Nodes(tmp_path, ("data", "files"))
     verified = []
+    monkeypatch.setattr(Operations, "run", lambda *_: None)
     monkeypatch.setattr(move, "verify_services", lambda _agent, users, _say: verified.extend(users))
     monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
     Volumes(nodes).move(SimpleNamespace(name="data", node="n2"))
@@ -455,6 +342,7 @@ def test_a_node_stays_if_a_service_fails_after_its_move(tmp_path, monkeypatch):
 
     monkeypatch.setattr(move, "verify_services", fail)
     monkeypatch.setattr(move, "working_services", lambda *_: ["site/web"])
+    monkeypatch.setattr(Operations, "run", lambda *_: None)
     monkeypatch.setattr(removal, "change_node", lambda *_: None)
     monkeypatch.setattr(removal, "wait_until_drained", lambda *_: pytest.fail("the removal goes on"))
     nodes = Nodes(tmp_path)

@@ -10,7 +10,6 @@ from manor.backup.protocol import Response
 from manor.cli.data import volumes as volumes_command
 from manor.cli.data.backup_list import list_backups
 from manor.config.errors import ManorError, NotFound
-from manor.features import Feature
 from manor.http.client import Refused
 from manor.model.responses import LastBackup
 from manor.volume_operations import remove
@@ -25,13 +24,12 @@ pytestmark = pytest.mark.system
 
 
 class ReportingNodes(Nodes):
-    """n1 has the volume, and is older than the others."""
+    """n1 has the volume."""
 
     def __init__(self, directory):
         super().__init__(directory)
         self.agent.send = self.send
-        self.features = {"n1": []}
-        self.last_backups = itertools.repeat(404)
+        self.last_backups = itertools.repeat(LastBackup())
         self.attempts = []
 
     def send(self, method, path, body, into):
@@ -51,8 +49,7 @@ class ReportingNodes(Nodes):
 
     def report(self, host):
         sandboxes = {"site": {"volumes": ["data"] * self.data(host).exists()}}
-        features = msgspec.to_builtins(self.features.get(host, list(Feature)))
-        return {"id": host, "hostname": host, "at": 0, "sandboxes": sandboxes, "features": features}
+        return {"id": host, "hostname": host, "at": 0, "sandboxes": sandboxes}
 
     def set_aside(self, host, name):
         volume = Volume(self.data(host, name))
@@ -77,17 +74,15 @@ def nodes(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("responses", "features", "cause"),
+    ("responses", "cause"),
     [
-        ([409, LastBackup(running=True), LastBackup()], list(Feature), ""),
-        ([LastBackup(error="the repository is unreachable")], list(Feature), "the repository is unreachable"),
-        ([404], list(Feature), "a node has an older manor"),
-        ([404], [], ""),
+        ([409, LastBackup(running=True), LastBackup()], ""),
+        ([LastBackup(error="the repository is unreachable")], "the repository is unreachable"),
+        ([500], "refused"),
     ],
 )
-def test_only_an_option_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, responses, features, cause):
+def test_only_an_option_gives_up_writes_that_a_continuous_backup_lacks(nodes, capsys, responses, cause):
     nodes.last_backups = itertools.cycle(responses)
-    nodes.features["n1"] = features
     nodes.remove_site()
     problem = f"the last writes to {KEY} could not be backed up: {cause}"
     if cause:
@@ -146,7 +141,7 @@ def test_files_get_their_last_backup_after_the_databases_whose_rows_name_them():
     assert asked == ["postgres", "mariadb", "uploads"]
 
 
-def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(nodes, tmp_path, capsys):
+def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(nodes, tmp_path):
     kept = nodes.set_aside("n2", "data")
     of_another_volume = nodes.set_aside("n2", "data.1")
     for directory in (".incoming/data/data", ".shipped/data/replaced/1"):
@@ -160,4 +155,3 @@ def test_earlier_content_outlives_a_stale_copy_but_not_its_volume(nodes, tmp_pat
     nodes.remove()
     assert not nodes.data("n1").exists()
     assert list(tmp_path.rglob("customers")) == [of_another_volume / "customers"]
-    assert "n1 keeps any earlier content in site/.replaced/data.*" in capsys.readouterr().out

@@ -14,9 +14,11 @@ from manor.lithos.validation.results import HostPath
 from manor.volume_operations.sources import stage
 from manor.volumes.disk.volume import Volume
 from tests.backup.test_node import KEY, configure, make_node
+from tests.transfer import test_worker
 from tests.volume_operations.test_volumes import Nodes
 from tests.volumes import set_id
 
+make_cluster = test_worker.make_cluster
 pytestmark = pytest.mark.system
 
 
@@ -48,12 +50,14 @@ def test_a_new_volume(tmp_path, replace_disk):
 
 
 @pytest.mark.slow
-def test_a_move_before_its_service_starts(tmp_path, replace_disk):
-    nodes = Nodes(tmp_path)
-    set_id.plant(nodes.data("n1"))
-    replace_disk(nodes.data("n2").parent)
-    nodes.move("site/data", "n2")
-    assert set_id.reachable_copies(tmp_path) == []
+def test_a_move_before_its_service_starts(make_cluster, replace_disk):
+    cluster = make_cluster("data")
+    cluster.directory.chmod(0o755)
+    set_id.plant(cluster.path("n1"))
+    replace_disk(cluster.path("n2").parent)
+    cluster.submit("n2", source="n1")
+    cluster.run()
+    assert set_id.copies(cluster.directory / "n2") and set_id.reachable_copies(cluster.directory) == []
 
 
 def test_a_load_and_what_it_replaces(tmp_path, replace_disk):

@@ -63,7 +63,7 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
             from manor.lithos.commands.boot_override import override_boot_hold
             from manor.lithos.formats.boot_override import BootOverride
 
-            return override_boot_hold(override=decode(request, type=BootOverride | None))
+            return override_boot_hold(override=decode(request, type=BootOverride))
         case "start-transfer":
             from manor.transfer.launcher import start
             from manor.transfer.order import Order

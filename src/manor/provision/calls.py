@@ -1,20 +1,20 @@
 """Call manor on a node, as root over SSH. `cli/node_calls.py` is the other end.
 
-A call is one SSH session and one start of Python, on a node of any release: `shell/call.sh` chooses the program there.
+A call is one SSH session and one start of Python. Before that, `shell/call.sh` compares the protocol numbers.
 
 A call without a stream raises `RootRefused` if the login shell printed its marker but the root shell did not, and
-`NodeTooOld` for exit status 64. Any other failure is a `RemoteFailed` with the last line of standard error.
+`CallRefused` if they differ. Any other failure is a `RemoteFailed` with the last line of standard error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
 import msgspec
 
-from manor.features import Feature
+from manor.client import protocol_check
+from manor.model.protocol import PROTOCOL
 from manor.provision.remote import COMMAND_TIMEOUT_S, Remote, RemoteFailed
 from manor.shell import shell_script
 
@@ -42,17 +42,15 @@ class Call(Generic[_Request, _Response]):
 
     name: CallName
     response: type[_Response]
-    needs: Feature | None
-    older: Callable[[_Request], Sequence[str]]  # the module and arguments for a node without `Feature.CALLS`
     timeout_s: float | None = COMMAND_TIMEOUT_S
 
     def __call__(self, remote: Remote, request: _Request) -> _Response:
         """Run the call on a node and return its response.
 
-        Raises RemoteFailed, or its subclasses NodeTooOld and RootRefused.
+        Raises RemoteFailed, or its subclasses CallRefused and RootRefused.
         """
         data = msgspec.json.encode(request)
-        output = remote.run(shell_script("call"), *self._arguments(request, ""), data=data, timeout_s=self.timeout_s)
+        output = remote.run(shell_script("call"), *self._arguments(""), data=data, timeout_s=self.timeout_s)
         if self.response is str:
             return msgspec.convert(output.strip(), self.response)
         try:
@@ -65,8 +63,8 @@ class Call(Generic[_Request, _Response]):
 
         `ps` shows the request: pass no secret.
         """
-        arguments = self._arguments(request, msgspec.json.encode(request).decode())
+        arguments = self._arguments(msgspec.json.encode(request).decode())
         return ["sh", "-euc", shell_script("call"), "sh", *arguments]
 
-    def _arguments(self, request: _Request, inline: str) -> list[str]:
-        return [self.needs or "", self.name, inline, *self.older(request)]
+    def _arguments(self, inline_request: str) -> list[str]:
+        return [str(PROTOCOL) if protocol_check.refuses() else "", self.name, inline_request]

@@ -36,7 +36,7 @@ def revoke_tokens(record: Record, name: str) -> Record:
 
 
 def require_current_release(survey: Survey, remedy: str = "manor setup") -> Record:
-    """Return the record, if all reachable members can store one."""
+    """Return the record, if all reachable members have one. An upgrade may have ended before it was stored."""
     record = survey.require_record()
     if old := [name for name, state in survey.configured.items() if state.record is None]:
         raise SetupFailed(f"{', '.join(old)}: set up by an older release of manor; run `{remedy}` first")

@@ -91,11 +91,10 @@ def _give_up(survivors: Cluster, names: Collection[str]) -> None:
         except NoConnection:
             continue  # it is down too, and learns of the change from the new leader
         except ClientError as error:
-            status = error.status if isinstance(error, Refused) else None
-            if status == 409:  # it has not noticed the failure yet, so this is repeated
+            # The node has not noticed the failure yet, so the caller repeats this.
+            if isinstance(error, Refused) and error.status == 409:
                 raise
-            too_old = "its manor is too old to recover; upgrade the survivors with `manor setup`, then repeat this"
-            raise SetupFailed(f"{host.login}: {too_old if status in (404, 405) else error}") from error
+            raise SetupFailed(f"{host.login}: {error}") from error
 
 
 def forget_in_gossip(survivors: Cluster, name: str) -> None:

@@ -22,16 +22,7 @@ from manor.shell import shell_script
 CONFIGURE_TIMEOUT_S: Final = 1800.0
 
 
-class _Result(Result, kw_only=True):
-    """A node's result as received: a release that leaves these fields out does not know the features."""
-
-    knows_default_sandbox: bool = False
-    knows_record: bool = False
-
-
-_CONFIGURE: Final[Call[Request, _Result]] = Call(
-    name="configure", response=_Result, needs=None, older=lambda _: ["manor.cli.on_node"], timeout_s=CONFIGURE_TIMEOUT_S
-)
+_CONFIGURE: Final[Call[Request, Result]] = Call(name="configure", response=Result, timeout_s=CONFIGURE_TIMEOUT_S)
 
 
 def request_for(cluster: Cluster, host: Host, *, delete: bool) -> dict[str, Any]:
@@ -113,25 +104,21 @@ def validate_on_node(cluster: Cluster, host: Host, document: dict[str, Any], dis
     """Validate the new files with lithos and verwalter on one node, before any is replaced."""
     if document["etc"] is not None or cluster.file.default_sandbox:
         display.node(host.login, "checking the files for /etc")
-        result = _send(cluster, host, document | {"check_only": True})
-        if cluster.file.default_sandbox and not result.knows_default_sandbox:
-            display.say("this package is too old for the default sandbox; after an upgrade, pass --default-sandbox")
-            cluster.file.default_sandbox = False
-            cluster.save()
+        _send(cluster, host, document | {"check_only": True})
 
 
 def configure(cluster: Cluster, host: Host, document: dict[str, Any], display: Display) -> bool:
     """Apply the configuration to a node, and return whether anything changed."""
     display.node(host.login, "configuring")
     result = _send(cluster, host, document)
-    if result.knows_record and (record := document.get("record")) is not None:
+    if (record := document.get("record")) is not None:
         cluster.file.id = record.id
     for line in result.left_alone:
         display.say(f"{host.login}: {line}")
     return bool(result.changed)
 
 
-def _send(cluster: Cluster, host: Host, document: dict[str, Any]) -> _Result:
+def _send(cluster: Cluster, host: Host, document: dict[str, Any]) -> Result:
     result = _CONFIGURE(cluster.remote(host), Request(**document))
     if result.problems:
         outcome = "\nno file was replaced" if document["check_only"] else ""

@@ -1,8 +1,4 @@
-"""Store the cluster record on a node, as root, and derive the daemons' key and token files from it.
-
-python -m manor.provision.node_store install    merge the record on standard input
-python -m manor.provision.node_store node-key   print the node's public key, creating it if necessary
-"""
+"""Store the cluster record on a node, as root, and derive the daemons' key and token files from it."""
 
 from __future__ import annotations
 
@@ -13,7 +9,6 @@ import pwd
 import secrets
 import stat
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -22,7 +17,6 @@ from typing import Final
 import msgspec
 
 from manor.backup import config as backup
-from manor.config.errors import ManorError
 from manor.delivery.build_protocol import ENABLED_FILE
 from manor.http.client import Client, ClientError
 from manor.kernel.files import write_whole
@@ -247,20 +241,3 @@ def install_on_member(record: Record) -> None:
     if not store.path(CLUSTER_KEY).exists():
         raise SetupFailed("has no cluster key; run `manor setup`")
     store.install(record)
-
-
-def main(argv: Sequence[str]) -> str | None:
-    """Return an error message, or None."""
-    store = NodeStore()
-    try:
-        if list(argv) == ["node-key"]:
-            print(public_node_key(store.node_key()))
-        else:
-            install_on_member(msgspec.json.decode(sys.stdin.buffer.read(), type=Record))
-    except (ManorError, OSError, msgspec.MsgspecError) as error:
-        return str(error)
-    return None
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

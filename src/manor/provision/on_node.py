@@ -12,7 +12,6 @@ import re
 import shutil
 import stat
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 from typing import Final
@@ -60,15 +59,9 @@ class Result(msgspec.Struct, kw_only=True):
     problems: list[str] = []
     left_alone: list[str] = []
     changed: list[str] = []
-    knows_default_sandbox: bool = True  # absent from the first release's result
+    # See `model/protocol_1.py` for these two.
+    knows_default_sandbox: bool = True
     knows_record: bool = True
-
-
-def main() -> int:
-    """Serve one request on the standard streams, for clients that predate `cli/node_calls.py`."""
-    wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Request)
-    sys.stdout.buffer.write(msgspec.json.encode(respond(wanted)))
-    return 0
 
 
 def respond(wanted: Request) -> Result:
@@ -263,7 +256,3 @@ def units_in_state(question: str, state: str) -> set[str]:
     """Return the daemons for which `systemctl QUESTION` prints `state`."""
     states = subprocess.run(["systemctl", question, *DAEMONS], capture_output=True, text=True).stdout.split()
     return {name for name, actual in zip(DAEMONS, states, strict=False) if actual == state}
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -81,7 +81,8 @@ def require_all_members_for(survey: Survey, wanted: Settings, *, moves_a_member:
         return
     present = survey.record.settings
     changes = {
-        "--etc": wanted.etc != present.etc and present.etc != "",  # an older release recorded no digest
+        # A record stored by 1.0.0 or earlier may have no digest.
+        "--etc": wanted.etc != present.etc and present.etc != "",
         "--default-sandbox": wanted.default_sandbox and not present.default_sandbox,
         "--encrypt": wanted.wireguard_network != present.wireguard_network,
         "--listen": moves_a_member,

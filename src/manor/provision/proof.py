@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import shlex
 import subprocess
 import tempfile
 from collections import defaultdict
@@ -36,8 +35,6 @@ from manor.provision.clusters import Cluster, Host
 from manor.provision.errors import SetupFailed
 from manor.provision.joining import has_leader
 from manor.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
-from manor.provision.remote import TOO_OLD
-from manor.shell import shell_script
 
 T = TypeVar("T")
 
@@ -70,7 +67,7 @@ def run_self_test(cluster: Cluster, hosts: Sequence[Host]) -> dict[str, list[Che
     """Return what did not pass, by node name. That includes other members, which join a few nodes as peers."""
     peers, findings = _choose_peers(cluster, hosts)
     everybody = {host.name: host for host in (*hosts, *peers)}
-    words = shlex.join(["sh", "-c", shell_script("self_test")])
+    words = "lithos_cmd --self-test"
 
     def test(group: Sequence[str]) -> dict[str, list[CheckResult]]:
         commands = {name: cluster.remote(everybody[name].login).command(words) for name in group}
@@ -240,13 +237,8 @@ class _Group:
             try:
                 responses[name] = connection.receive(kind)
             except msgspec.DecodeError:
-                status, error = self._connections.pop(name).wait()
-                if status == TOO_OLD:
-                    self._note(
-                        name, CheckResult(Check.CONTAINER, Outcome.SKIPPED, "its manor is too old for the self-test")
-                    )
-                else:
-                    self._note(name, CheckResult(Check.CONTAINER, Outcome.FAILED, f"the self-test stopped: {error}"))
+                _, error = self._connections.pop(name).wait()
+                self._note(name, CheckResult(Check.CONTAINER, Outcome.FAILED, f"the self-test stopped: {error}"))
         return responses
 
     def _note(self, name: str, *findings: CheckResult) -> None:

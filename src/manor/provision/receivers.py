@@ -11,7 +11,7 @@ import msgspec
 
 from manor.client.wait import Waiting
 from manor.config.errors import ManorError
-from manor.http.client import Client, Refused
+from manor.http.client import Client
 from manor.ports import CANTAL_PORT
 from manor.provision.clusters import Cluster
 from manor.provision.credentials import require_current_release
@@ -40,7 +40,6 @@ class Delivery(ReceiverInfo, frozen=True):
 
 class _Listing(msgspec.Struct):
     receivers: list[ListedReceiver]
-    can_announce: bool = False
 
 
 class _TestResult(msgspec.Struct):
@@ -49,12 +48,7 @@ class _TestResult(msgspec.Struct):
 
 def list_receivers(agent: Client) -> list[ListedReceiver]:
     """Return the receivers that a cantal agent uses. Raises ManorError."""
-    try:
-        return agent.get("/v1/alerts/receivers", _Listing).receivers
-    except Refused as error:
-        if error.status != 404:
-            raise
-        raise ManorError(f"manor on {agent.through or 'this node'} is too old; run `manor setup` first") from error
+    return agent.get("/v1/alerts/receivers", _Listing).receivers
 
 
 def send_test(agent: Client, id: str | None) -> list[Delivery]:
@@ -73,7 +67,8 @@ class ClusterReceivers:
         require_current_release(self._survey)
         hosts = [host for host in self._survey.hosts() if host.name in self._survey.configured]
         self.agents = {host.name: cluster.agent(host, CANTAL_PORT) for host in hosts}
-        in_parallel(list_receivers, list(self.agents.values()))  # an older node would drop them from its record
+        # Refuse at once if an agent does not respond.
+        in_parallel(list_receivers, list(self.agents.values()))
 
     @property
     def _record(self) -> Record:
@@ -84,8 +79,6 @@ class ClusterReceivers:
         return next((id for id, known in receivers if (known.kind, known.url) == (receiver.kind, receiver.url)), None)
 
     def add(self, id: str, receiver: AlertReceiver) -> None:
-        if receiver.deployments:
-            in_parallel(self._require_announcements, list(self.agents))
         record = with_receiver(self._record, id, receiver)
         if len(record.live_receivers) > RECEIVERS_MAX:
             raise ManorError(f"the cluster has {RECEIVERS_MAX} receivers already; remove one first")
@@ -96,10 +89,6 @@ class ClusterReceivers:
             known = ", ".join(self._record.live_receivers) or "none"
             raise ManorError(f"no receiver has that id; known: {known}")
         self._apply(without_receiver(self._record, id), id)
-
-    def _require_announcements(self, node: str) -> None:
-        if not self.agents[node].get("/v1/alerts/receivers", _Listing).can_announce:
-            raise ManorError(f"manor on {node} is too old for --deployments; run `manor setup` first")
 
     def _apply(self, record: Record, id: str) -> None:
         for name, reason in publish(self._nodes, self._survey, record).items():

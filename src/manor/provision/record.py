@@ -33,7 +33,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     login: str  # the ssh destination that its administrator used; others try it too
     address: Word
     wireguard: WireguardPeer | None = None
-    node_key: Word = ""  # the public key with which it fetches the record; empty on an older release
+    node_key: Word = ""  # the public key with which it fetches the record; empty if 1.0.0 or earlier left none
     removed: bool = False
     serial: int = 0
 
@@ -41,7 +41,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     default_sandbox: bool = False
     wireguard_network: Word | None = None
-    etc: str | None = None  # digest of the last `--etc`; empty if an older release installed it
+    etc: str | None = None  # digest of the last `--etc`; empty if 1.0.0 or earlier installed it
     serial: int = 0
 
 
@@ -78,8 +78,8 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
     secret_keys: dict[str, Keyring] = {}  # by the path that a sandbox names
     tokens: dict[str, Token] = {}  # by hash
     backups: BackupSettings = BackupSettings()
-    proxies: TrustedProxies = TrustedProxies()  # not in `settings`: an older release that changes those drops it
-    node_builds: NodeBuilds = NodeBuilds()  # likewise
+    proxies: TrustedProxies = TrustedProxies()
+    node_builds: NodeBuilds = NodeBuilds()
     network: NetworkChoice = NetworkChoice()  # likewise
     receivers: dict[Word, AlertReceiver] = {}  # by an id that is never used again
 
@@ -212,7 +212,7 @@ def cluster_key_file(record: Record) -> str:
 
 
 def _encode_entry(entry: TokenEntry) -> str:
-    """Encode a token's entry without defaults, which an older release would reject as unknown keys."""
+    """Encode a token's entry without its defaults."""
     fields = {
         field.name.replace("_", "-"): getattr(entry, field.name)
         for field in msgspec.structs.fields(entry)

@@ -28,7 +28,7 @@ COMMAND_TIMEOUT_S: Final = 600.0
 ERROR_CHARACTERS_MAX: Final = 300
 THIS_MACHINE: Final = "this machine"  # in place of a login: run without ssh
 SSH_FAILED: Final = 255
-TOO_OLD: Final = 64  # see shell/features.sh
+_CALL_REFUSED: Final = 64
 KILLED: Final = 128  # a shell adds the signal's number to this
 CONNECTIONS_AT_ONCE: Final = 8  # a jump host's sshd drops unauthenticated connections from the tenth on
 _IS_ROOT: Final = b"--manor-root--\n"  # follows MARKER once sudo has started the script
@@ -42,8 +42,8 @@ class RootRefused(RemoteFailed):
     """The login works, but cannot become root."""
 
 
-class NodeTooOld(RemoteFailed):
-    """The node's release lacks a feature. Nothing was run."""
+class CallRefused(RemoteFailed):
+    """`shell/call.sh` has found another protocol number on the node, and has run nothing."""
 
 
 def as_root(words: str) -> str:
@@ -90,8 +90,8 @@ class Remote:
             return strip_greeting(done.stdout).decode(errors="replace")
         if MARKER in done.stdout and not has_started and 0 < done.returncode < KILLED:
             raise RootRefused(f"{self._describe(done)}; log in as root, or as a user with passwordless sudo")
-        if has_started and done.returncode == TOO_OLD:
-            raise NodeTooOld(f"{self.login}: its manor is too old for that; upgrade it with `manor setup`")
+        if has_started and done.returncode == _CALL_REFUSED:
+            raise CallRefused(f"{self.login}: {last_errors(done.stderr)}")
         raise RemoteFailed(self._describe(done))
 
     def _shell(self, script: str, options: Sequence[str] = ()) -> list[str]:

@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.model.protocol import UNSTATED_PROTOCOL
 from manor.ports import CANTAL_PORT
 from manor.provision.calls import Call
@@ -25,7 +24,7 @@ from manor.provision.errors import ClusterBusy
 from manor.provision.joining import in_parallel
 from manor.provision.node_state import NodeState, Peer, parse_files
 from manor.provision.record import Record
-from manor.provision.remote import NodeTooOld, RemoteFailed, connection_errors
+from manor.provision.remote import RemoteFailed, connection_errors
 from manor.provision.survey import Survey
 from manor.shell import shell_script
 
@@ -33,12 +32,8 @@ READ_TIMEOUT_S: Final = 120.0
 LOCKED_MEMBERS: Final = 3
 HEARTBEAT_S: Final = 10.0
 
-_INSTALL_RECORD: Final[Call[Record, str]] = Call(
-    name="install-record", response=str, needs=Feature.RECORD, older=lambda _: ["manor.provision.node_store", "install"]
-)
-_NODE_KEY: Final[Call[None, str]] = Call(
-    name="node-key", response=str, needs=Feature.RECORD, older=lambda _: ["manor.provision.node_store", "node-key"]
-)
+_INSTALL_RECORD: Final[Call[Record, str]] = Call(name="install-record", response=str)
+_NODE_KEY: Final[Call[None, str]] = Call(name="node-key", response=str)
 
 
 class _Peers(msgspec.Struct):
@@ -90,11 +85,8 @@ class SshNodes:
         in_parallel(lambda name: _INSTALL_RECORD(self._cluster.remote(survey.logins[name]), record), survey.configured)
 
     def create_node_key(self, login: str) -> str:
-        """Return the node's public key, or nothing if its package is too old to have one."""
-        try:
-            return _NODE_KEY(self._cluster.remote(login), None)
-        except NodeTooOld:
-            return ""
+        """Return the node's public key."""
+        return _NODE_KEY(self._cluster.remote(login), None)
 
     @contextlib.contextmanager
     def locked(self, survey: Survey) -> Iterator[None]:

@@ -13,7 +13,6 @@ from manor.ceph.config import CONFIG_FILE, DATA_DIRECTORY, MONITOR_PORT, OSD_POR
 from manor.ceph.protocol import NodeFacts, Operation, Request, Response
 from manor.client.wait import Waiting
 from manor.delivery.progress import Display
-from manor.features import Feature
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster
 from manor.provision.credentials import require_current_release
@@ -27,9 +26,7 @@ from manor.provision.survey import survey_cluster
 from manor.shell import shell_script
 from manor.volumes.replication import PoolHealth
 
-_STORAGE: Final[Call[Request, Response]] = Call(
-    name="storage", response=Response, needs=Feature.STORAGE, older=lambda _: [], timeout_s=None
-)
+_STORAGE: Final[Call[Request, Response]] = Call(name="storage", response=Response, timeout_s=None)
 _PORTS: Final = f"{MONITOR_PORT} and {OSD_PORTS[0]}-{OSD_PORTS[1]}"
 _STARTS_WITHIN_S: Final = 300.0
 _REPAIRED_WITHIN_S: Final = 86_400.0

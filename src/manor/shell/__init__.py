@@ -11,8 +11,6 @@ import re
 from pathlib import Path
 from typing import Final
 
-from manor.features import OLDER_RELEASES
-
 # Read at once: `manor setup` on a node replaces the package that it runs from.
 _DIRECTORIES: Final = (Path(__file__).parent, Path(__file__).parent.with_name("databases"))
 _SOURCES: Final = {file.stem: file.read_text() for directory in _DIRECTORIES for file in directory.glob("[!.]*.sh")}
@@ -22,9 +20,7 @@ _SOURCES: Final = {file.stem: file.read_text() for directory in _DIRECTORIES for
 def shell_script(name: str) -> str:
     """Return NAME.sh without comment lines, and with the files in place that it sources as `. ./OTHER.sh`."""
     text = re.sub(r"(?m)^ *#.*\n", "", _SOURCES[name])
-    text = re.sub(r"(?m)^\. \./(\w+)\.sh\n", lambda found: shell_script(found[1]), text)
-    releases = " ".join(f"{release.module}:{':'.join(release.added)}:" for release in OLDER_RELEASES)
-    return "\n" + text.replace("@OLDER_RELEASES@", releases)
+    return "\n" + re.sub(r"(?m)^\. \./(\w+)\.sh\n", lambda found: shell_script(found[1]), text)
 
 
 def shell_command(script: str, *arguments: str) -> list[str]:

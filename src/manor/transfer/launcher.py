@@ -1,6 +1,5 @@
-"""Run workers as systemd services: `python -m manor.transfer.launcher start|resume|run ID`.
+"""Run workers as systemd services: `python -m manor.transfer.launcher resume|run ID`.
 
-`start` reads an older client's order on standard input.
 `resume` runs at boot, for the orders that may have been committed.
 """
 
@@ -51,15 +50,13 @@ def _run(id: str) -> None:
 def main() -> None:
     os.umask(0o022)
     match sys.argv[1:]:
-        case ["start"]:
-            start(msgspec.json.decode(sys.stdin.buffer.read(), type=Order))
         case ["resume"]:
             for journal in _JOURNALS.glob("[0-9a-f]*.json"):
                 _start_service(journal.stem)
         case ["run", id]:
             _run(id)
         case _:
-            sys.exit("usage: python -m manor.transfer.launcher start|resume|run ID")
+            sys.exit("usage: python -m manor.transfer.launcher resume|run ID")
 
 
 if __name__ == "__main__":

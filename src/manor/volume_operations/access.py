@@ -26,7 +26,6 @@ from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import require_attached
-from manor.features import Feature
 from manor.findings import warn
 from manor.http.client import Client
 from manor.model.actions import ActionResult
@@ -46,13 +45,7 @@ from manor.volumes.coordinator import LEASE_MS
 from manor.volumes.pin import VolumePin
 from manor.volumes.request import FileOperation, VolumeRequest
 
-_VOLUME: Final[Call[VolumeRequest, str]] = Call(
-    name="volume",
-    response=str,
-    needs=Feature.VOLUMES,
-    older=lambda request: ["manor.verwalter.volume_files", "--", request.operation, request.volume, request.transfer],
-    timeout_s=None,
-)
+_VOLUME: Final[Call[VolumeRequest, str]] = Call(name="volume", response=str, timeout_s=None)
 RENEW_EVERY_S: Final = 20.0
 _SESSION_ENDS_WITHIN_S: Final = 2.0
 _EVERY_S: Final = 0.2  # the services are down meanwhile
@@ -102,9 +95,7 @@ class VolumeAccess:
 
     def check_move(self, key: str, target: str) -> list[str]:
         """Return the volumes that must move together, if their services can run on the target."""
-        result = self.apply(CheckVolumeMove(volume=key, node=target))
-        # An older leader sends only the message.
-        return result.volumes or (result.message or "").split()
+        return self.apply(CheckVolumeMove(volume=key, node=target)).volumes or []
 
     def has_room(self, key: str, target: str) -> bool | None:
         """Return whether the volume's services fit on the target; None if the move is refused for another reason."""
@@ -171,14 +162,7 @@ class VolumeAccess:
             session.wait()
 
     @contextlib.contextmanager
-    def stopped(
-        self,
-        keys: Sequence[str],
-        reason: str,
-        may_unlock: Callable[[], bool] = lambda: True,
-        *,
-        replaces_data: bool = False,
-    ) -> Iterator[None]:
+    def stopped(self, keys: Sequence[str], reason: str) -> Iterator[None]:
         """Stop the volumes' services. On success they stay locked, with a fresh lease that was never interrupted."""
         done = threading.Event()
 
@@ -198,14 +182,12 @@ class VolumeAccess:
                 for key in keys:
                     effect = f"the services of {key} are stopped for up to {LEASE_MS // 1000} s more"
                     with changes.attempt(f"lock of {key}", effect):
-                        self.apply(LockVolume(volume=key, reason=reason, replaces_data="yes" if replaces_data else ""))
+                        self.apply(LockVolume(volume=key, reason=reason, replaces_data=""))
                 threading.Thread(target=keep_renewing, daemon=True).start()
                 self._wait_stopped(keys)
             yield
             renew()
         except (ManorError, OSError, KeyboardInterrupt):
-            if not may_unlock():
-                raise
             for key in keys:
                 with contextlib.suppress(ManorError):
                     self.release_lock(key)
@@ -213,9 +195,9 @@ class VolumeAccess:
         finally:
             done.set()
 
-    def release_lock(self, key: str, *, node: str = "", filled: str = "") -> None:
+    def release_lock(self, key: str) -> None:
         """Let the services of a stopped volume start again."""
-        self.apply(UnlockVolume(volume=key, node=node, filled=filled))
+        self.apply(UnlockVolume(volume=key))
         changes.forget(f"lock of {key}")
 
     def _wait_stopped(self, keys: Sequence[str]) -> None:

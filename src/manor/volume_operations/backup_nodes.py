@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import shlex
-import subprocess
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
@@ -12,12 +10,11 @@ from msgspec.structs import replace
 
 from manor.backup import protocol
 from manor.backup.choice.facts import is_selected
-from manor.backup.config import STORED_DIRECTORY, TRANSFER_WITHIN_S, UPLOADS_DIRECTORY
+from manor.backup.config import TRANSFER_WITHIN_S
 from manor.backup.model import STORED, BackupFailed, BackupSnapshot
 from manor.backup.protocol import BackupRequest, Response
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.findings import warn
 from manor.http.agent_clock import cluster_time
 from manor.kernel.clock import STEP_MIN_MS
@@ -27,28 +24,11 @@ from manor.model.stored_backups import corrected_times
 from manor.model.views.volumes import Inventory, take_inventory
 from manor.provision.calls import Call
 from manor.provision.joining import in_parallel
-from manor.provision.remote import NodeTooOld, Remote, RemoteFailed
-from manor.shell import shell_script
+from manor.provision.remote import Remote
 from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.node_streams import run_on
 from manor.volumes.space import Space
 
-_BACKUP: Final[Call[BackupRequest, Response]] = Call(
-    name="backup",
-    response=Response,
-    needs=Feature.BACKUPS,
-    older=lambda _: ["manor.backup.on_node"],
-    timeout_s=TRANSFER_WITHIN_S,
-)
-_FEATURES_BY_AGE: Final = (
-    Feature.BACKUPS,
-    Feature.BACKUP_TOOLS,
-    Feature.CONTENT_CHECKS,
-    Feature.CONTINUOUS_BACKUPS,
-    Feature.EXACT_RESTORES,
-    Feature.FORKED_REPLAYS,
-    Feature.STORED_ENV,
-)
+_BACKUP: Final[Call[BackupRequest, Response]] = Call(name="backup", response=Response, timeout_s=TRANSFER_WITHIN_S)
 _AWAITED: Final = {
     protocol.InitRepository: "the repository",
     protocol.CheckRepository: "the repository",
@@ -56,26 +36,15 @@ _AWAITED: Final = {
     protocol.ListStored: "the list of backups",
     protocol.BackUp: "the backup of {0.volume}",
     protocol.Drill: "the drill of {0.volume}",
-    protocol.Stage: "the restore of {0.volume}",
     protocol.CatchUp: "the latest writes",
 }
 
 
-def _needed_feature(request: BackupRequest) -> Feature:
-    """Return the newest feature that a request needs. A node that has it has the earlier ones too."""
-    needed = [request.needs]
-    if (snapshot := getattr(request, "snapshot", None)) is not None and snapshot.needs_continuous_backups:
-        is_forked = snapshot.replay is not None and snapshot.replay.parent is not None
-        needed.append(Feature.FORKED_REPLAYS if is_forked else Feature.CONTINUOUS_BACKUPS)
-    return max(needed, key=_FEATURES_BY_AGE.index)
-
-
 def call(remote: Remote, request: BackupRequest) -> Response:
     """Send a request to a node, and return its response. Raises BackupFailed, RemoteFailed."""
-    send = dataclasses.replace(_BACKUP, needs=_needed_feature(request))
     awaited = _AWAITED.get(type(request), "manor").format(request)
     with announce_if_slow(Waiting(awaited, [remote.login])):
-        response = send(remote, request)
+        response = _BACKUP(remote, request)
     if response.failure is not None:
         raise BackupFailed(response.failure.cause, f"{remote.login}: {response.failure.text}")
     return response
@@ -95,8 +64,6 @@ def upload_latest_writes(
     def upload_from(node: str) -> list[str]:
         try:
             return call(remote_of(node), protocol.CatchUp(project)).current
-        except NodeTooOld:
-            return []
         except ManorError as error:
             report(f"{node} may have later writes than the repository: {error}")
             return []
@@ -182,35 +149,13 @@ class BackupNodes:
         """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
         return upload_latest_writes(sorted(nodes), self.transfer.remote, project, self._report_unseen)
 
-    def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space | None:
-        """Return what a restore needs on `node`, and what it has. None if a node is too old to tell."""
-        try:
-            if snapshot.method != STORED or snapshot.node == node:
-                return self.call(node, protocol.Measure(volume=key, snapshot=snapshot)).space
-            needed = self.call(snapshot.node, protocol.Measure(snapshot=snapshot)).space.needed
-            space = self.call(node, protocol.Measure(volume=key)).space
-        except RemoteFailed:
-            if snapshot.needs_continuous_backups:  # an older node would restore it without its WAL
-                raise
-            return None
+    def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space:
+        """Return what a restore needs on `node`, and what it has."""
+        if snapshot.method != STORED or snapshot.node == node:
+            return self.call(node, protocol.Measure(volume=key, snapshot=snapshot)).space
+        needed = self.call(snapshot.node, protocol.Measure(snapshot=snapshot)).space.needed
+        space = self.call(node, protocol.Measure(volume=key)).space
         return replace(space, needed=needed + (snapshot.size or 0))
-
-    def stage(self, snapshot: BackupSnapshot, key: str, node: str, *, may_defer: bool = False) -> Response:
-        """Prepare a snapshot on `node` as the next content of the volume `key`."""
-        if snapshot.method == STORED and snapshot.node != node:
-            self._copy_stored(snapshot, node)
-        return self.call(node, protocol.Stage(key, snapshot, self.transfer.id, may_defer))
-
-    def _copy_stored(self, snapshot: BackupSnapshot, node: str) -> None:
-        """Through this machine, because nodes have no SSH keys."""
-        read = shlex.join(["cat", f"{STORED_DIRECTORY}/{snapshot.volume}/{snapshot.id}"])
-        directory = f"{UPLOADS_DIRECTORY}/{snapshot.volume}"
-        write = shlex.join(["sh", "-euc", shell_script("backup_receive"), "sh", directory, snapshot.id])
-        command = self.transfer.remote(snapshot.node).command(read)
-        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as reader:
-            run_on(node, self.transfer.remote(node).command(write), stdin=reader.stdout)
-        if reader.returncode != 0:
-            raise ManorError(f"cannot read {snapshot.id} on {snapshot.node}")
 
     def back_up(self, key: str, set_id: str = "") -> BackupSnapshot | None:
         """Take a backup of a volume and return it, or None if the volume is excluded."""

@@ -18,23 +18,16 @@ from msgspec.structs import replace
 from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
 from manor.client.wait import QUICK_S, Say, Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.http.client import ClientError
-from manor.lithos.formats.state import MasterStatus
 from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule, ScheduleResponse
 from manor.provision.calls import Call
 from manor.provision.clusters import Cluster, Host
-from manor.provision.remote import CONNECTIONS_AT_ONCE, NodeTooOld, Remote, RemoteFailed, RootRefused
-from manor.shell import shell_script
-from manor.volumes.fence import is_in_force
-from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
+from manor.provision.remote import CONNECTIONS_AT_ONCE, Remote, RemoteFailed, RootRefused
+from manor.volumes.inspection import InspectedCopy, Inspection, InspectionRequest
 from manor.volumes.pin import VolumePin
-from manor.volumes.presence import OwnVolumes
 
-_INSPECT: Final[Call[InspectionRequest, Inspection]] = Call(
-    name="inspect", response=Inspection, needs=Feature.INSPECTION, older=lambda _: (), timeout_s=60.0
-)
+_INSPECT: Final[Call[InspectionRequest, Inspection]] = Call(name="inspect", response=Inspection, timeout_s=60.0)
 _PROBE: Final = "[ -d /usr/lib/manor ] || echo bare"
 
 
@@ -76,7 +69,7 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     def why_unknown(self, key: str) -> str:
         if self.inspection is None:
             return self.obstacle
-        return self.inspection.errors.get(key, "its manor is too old to tell")
+        return self.inspection.errors.get(key, "it was not inspected")
 
 
 class ClusterKnowledge(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,37 +112,9 @@ def gather_evidence(
     request = InspectionRequest(volumes=None if volumes is None else sorted(volumes))
     try:
         with announce_if_slow(Waiting("an inspection", [node]), say):
-            return replace(evidence, inspection=_inspect(login(node), request))
+            return replace(evidence, inspection=_INSPECT(login(node), request))
     except RemoteFailed as error:
         return replace(evidence, obstacle=str(error))
-
-
-class _Fence(msgspec.Struct, frozen=True):
-    generation: int
-
-
-class _OlderFiles(msgspec.Struct, frozen=True):
-    """The output of `shell/inspect_older.sh`."""
-
-    status: MasterStatus | None
-    own: OwnVolumes
-    fences: dict[str, _Fence]  # by path
-
-
-def _inspect(remote: Remote, request: InspectionRequest) -> Inspection:
-    with contextlib.suppress(NodeTooOld):
-        return _INSPECT(remote, request)
-    try:
-        files = msgspec.json.decode(remote.run(shell_script("inspect_older")), type=_OlderFiles)
-    except msgspec.MsgspecError as error:
-        raise RemoteFailed(f"{remote.login}: cannot read the state of its lithos: {error}") from error
-    fences = {}
-    for path, fence in files.fences.items():
-        key = "/".join(path.split("/")[-2:])
-        if is_in_force(key, fence.generation, files.own):
-            fences[key] = path
-    instances = None if files.status is None else list(map(InspectedInstance.of, files.status.instances))
-    return Inspection(assigned=files.own.labels, fences=fences, instances=instances, is_older=True)
 
 
 def leader_of(cluster: Cluster, host: Host) -> str | None:

@@ -7,8 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-import msgspec
-
 from manor.client import changes
 from manor.client.conditions.services import settles_within_s
 from manor.client.killed_servers import warn_of_kill
@@ -16,22 +14,18 @@ from manor.client.snapshot import ClusterSnapshot
 from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.findings import warning_line
 from manor.model.views.volumes import Inventory
 from manor.provision.calls import Call
 from manor.provision.forgetting import membership_of
-from manor.provision.remote import NodeTooOld, RemoteFailed, RootRefused
+from manor.provision.remote import CallRefused, RemoteFailed, RootRefused
 from manor.volume_operations.access import SetFence, VolumeAccess
 from manor.volume_operations.evidence import probe
 from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult
 from manor.volumes.operation import running_on
 
-# Its response is a `FenceResult`, or empty from an older node.
-FENCE: Final[Call[FenceRequest, str]] = Call(name="fence", response=str, needs=Feature.FENCES, older=lambda _: [])
-_LIFT: Final[Call[LiftRequest, LiftResult]] = Call(
-    name="lift-fence", response=LiftResult, needs=Feature.FENCES, older=lambda _: [], timeout_s=120.0
-)
+FENCE: Final[Call[FenceRequest, FenceResult]] = Call(name="fence", response=FenceResult)
+_LIFT: Final[Call[LiftRequest, LiftResult]] = Call(name="lift-fence", response=LiftResult, timeout_s=120.0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,9 +83,9 @@ def fence_node(access: VolumeAccess, node: str, request: FenceRequest) -> Unfenc
     access.set_fences[node] = SetFence(request.generations, [])
     try:
         with announce_if_slow(Waiting("the containers to stop", [node]), access.say):
-            result = msgspec.json.decode(fence(access.remote(node), request) or "{}", type=FenceResult)
-    except (RemoteFailed, msgspec.DecodeError) as error:
-        if isinstance(error, NodeTooOld | RootRefused):
+            result = fence(access.remote(node), request)
+    except RemoteFailed as error:
+        if isinstance(error, CallRefused | RootRefused):
             del access.set_fences[node]
         return Unfenced(node=node, cause=f"{node} is running, and could not be fenced ({error})", is_running=True)
     access.set_fences[node] = SetFence(request.generations, result.stopped)

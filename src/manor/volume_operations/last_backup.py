@@ -10,9 +10,8 @@ from urllib.parse import urlencode
 from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
-from manor.features import Feature, has_feature
 from manor.http.client import Refused
-from manor.model.responses import LastBackup, NodeInfo
+from manor.model.responses import LastBackup
 from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 
@@ -46,18 +45,9 @@ def _back_up(access: VolumeAccess, volume: VolumeInfo) -> None:
         except Refused as error:
             if error.status == 409 and waited_s < RESTART_WITHIN_S:  # the node has an earlier schedule
                 return waiting
-            if error.status not in (404, 405):
-                raise
-            if volume.spans or _may_have_continuous_backups(access, node):
-                return Failed("a node has an older manor, which `manor setup` upgrades")
-            return Done(None)
+            raise
         if backup.running:
             return waiting
         return Done(None) if backup.error is None else Failed(backup.error)
 
     poll(check, within_s=math.inf, every_s=SLOW_POLL_S)
-
-
-def _may_have_continuous_backups(access: VolumeAccess, node: str) -> bool:
-    info = access.connection.get("/v1/nodes", dict[str, NodeInfo]).get(node)
-    return info is None or info.report is None or has_feature(info.report, Feature.CONTINUOUS_BACKUPS)

@@ -7,7 +7,6 @@ from manor.backup.history import UnclearChoice, format_moment
 from manor.backup.model import END_OF_TIME_MS, BackupSnapshot
 from manor.backup.protocol import FindLastChange
 from manor.backup.restore_plan import NoBackup, plan_or_advise, plan_without_advice
-from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes
 
 
@@ -48,16 +47,8 @@ class _Planner:
         if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None:
             return False
         if snapshot.id not in self._last_changes:
-            self._last_changes[snapshot.id] = self._fetch_last_change(step, snapshot)
+            self._last_changes[snapshot.id] = self._nodes.call(step.node, FindLastChange(snapshot)).last_change
         return self._last_changes[snapshot.id] > max(moment, snapshot.recorded_time)
-
-    def _fetch_last_change(self, step: RestoreStep, snapshot: BackupSnapshot) -> int:
-        try:
-            return self._nodes.call(step.node, FindLastChange(snapshot)).last_change
-        except NodeTooOld:
-            risk = f"{step.volume} may get files from after the moment"
-            self._nodes.transfer.warn(f"{step.node} has an older manor, so {risk}", "run `manor setup` first")
-            return 0
 
 
 def _moment_of_files(snapshot: BackupSnapshot, request: RestoreRequest) -> int | None:

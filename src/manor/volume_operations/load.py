@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +10,6 @@ from manor.config.errors import ManorError
 from manor.model.views.migrations import has_run_since
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.transfer.order import Content
-from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.lookup import fetch_inventory, find_volume, live_node
 from manor.volume_operations.sources import live_volume_at, replaced_at, stage
@@ -50,8 +48,7 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     surprise = check_upload(access, volume.name, node)
     kept_at = replaced_at(request.source, volume.name)
     if not surprise and kept_at is None:
-        with contextlib.suppress(ManorError):  # an older node
-            surprise = access.on_node(node, "staged-surprise", volume.name)
+        surprise = access.on_node(node, "staged-surprise", volume.name)
     if surprise:
         hazards.append(f"{request.source} may be the wrong source: {surprise}")
     is_current = kept_at is not None and has_run_since(access.schedule(), volume.name, kept_at)
@@ -70,9 +67,7 @@ def run_load(access: VolumeAccess, plan: LoadPlan, *, is_confirmed: bool = False
 
 def activate(access: VolumeAccess, key: str, node: str) -> None:
     """Replace a volume's content with what this command has uploaded."""
-    if not access.operations.are_available([Step(volume=key, target=node)]):
-        legacy.swap_in(access, {key: node}, "`manor volumes load`")
-        return
+    access.operations.require_participants([Step(volume=key, target=node)])
     pin = access.pins().get(key)
     if pin is None:
         raise ManorError(f"{key} was deleted during the upload, so nothing was loaded")
@@ -82,10 +77,7 @@ def activate(access: VolumeAccess, key: str, node: str) -> None:
 
 def _require_own_upload(access: VolumeAccess, plan: LoadPlan) -> None:
     """Give way to a command that has uploaded since. A doomed operation would make the cluster refuse that one too."""
-    staged = access.id
-    with contextlib.suppress(ManorError):  # an older node, whose swap still checks this
-        staged = access.on_node(plan.node, "staged-transfer", plan.volume.name)
-    if staged != access.id:
+    if access.on_node(plan.node, "staged-transfer", plan.volume.name) != access.id:
         raise ManorError(
             f"nothing was loaded, because another command is replacing the content of {plan.volume.name}; "
             "repeat this one when that has ended"

@@ -9,7 +9,6 @@ from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import wait_for_volumes
 from manor.deployment.execute.verifier import verify_services
 from manor.model.cluster_actions import MoveReplicatedVolume
-from manor.volume_operations import legacy
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import fetch_inventory
@@ -142,10 +141,8 @@ def _take_increments(access: VolumeAccess, copies: list[Step]) -> None:
 
 def _copy(access: VolumeAccess, plan: MovePlan) -> None:
     target = plan.request.target
+    access.operations.require_participants(plan.copies)
     _take_increments(access, plan.copies)
-    if not access.operations.are_available(plan.copies):
-        legacy.move(access, {step.volume: step.source for step in plan.copies}, target)
-        return
     available = int(access.on_node(target, "available", plan.copies[0].volume))
     sizes = [int(access.on_node(step.source, "size", step.volume)) for step in plan.copies]
     require_space(target, [Space(needed=size, available=available) for size in sizes])

@@ -20,8 +20,6 @@ from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_until_unlisted
-from manor.deployment.node_features import require_feature
-from manor.features import Feature, has_feature
 from manor.findings import Finding
 from manor.http.client import NotAuthorised, Refused
 from manor.model.cluster_actions import ForgetVolume
@@ -197,8 +195,6 @@ def _delete_earlier_content(access: VolumeAccess, removal: VolumeRemoval, plan: 
             return "it does not respond"
         if sandbox not in report.sandboxes or report.sandboxes[sandbox].volumes is None:
             return None
-        if not has_feature(report, Feature.EARLIER_CONTENT):
-            return "its manor is older"
         try:
             removal.delete_earlier_content(host)
         except ManorError as error:
@@ -293,8 +289,6 @@ class VolumeRemoval:
                     "POST", f"/v1/delete_volume?{urlencode({'node': host, **query})}", {"volume": self._key}, object
                 )
             except Refused as error:
-                if error.status in (404, 405):
-                    require_feature(agent, Feature.DELETE_VOLUME, "to delete volumes for a token")
                 if error.status not in (409, 503) or waited_s > RESTART_WITHIN_S:
                     return Failed(f"{host}: {error.document.get('error') or error}")
                 return Waiting(f"the deletion of {self._key}", [host])

@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import msgspec
-from msgspec.structs import replace
 
 from manor.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.backup.config import NOT_ENABLED
@@ -24,7 +23,6 @@ from manor.model.responses import NodeInfo
 from manor.model.views.migrations import migration_warnings
 from manor.model.views.volumes import Inventory, deployed_mounts, take_inventory
 from manor.transfer.order import Content
-from manor.volume_operations import legacy
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.later_changes import plan_without_later_changes
 from manor.volume_operations.release_times import fetch_periods
@@ -93,13 +91,11 @@ class Restore:
             mounts=mounts,
             releases=restored_releases(plan, facts),
         )
-        if access.operations.are_available(steps):
-            contents = {
-                step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
-            }
-            operation = access.operations.run(operation, contents)
-        else:
-            operation = replace(operation, deferred=legacy.restore(self.nodes, plan, facts))
+        access.operations.require_participants(steps)
+        contents = {
+            step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
+        }
+        operation = access.operations.run(operation, contents)
         self._verify(operation)
         return operation
 
@@ -114,7 +110,7 @@ class CheckedPlan:
 
     plan: RestorePlan
     facts: ClusterFacts
-    spaces: Mapping[str, Space | None]  # by volume; None if its node is too old to tell
+    spaces: Mapping[str, Space]
 
     def describe(self) -> list[str]:
         return [describe_step(step, self.facts, self.spaces.get(step.volume)) for step in self.plan.steps]

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 
 from manor.backup.protocol import ReadNotes
 from manor.config.errors import ManorError, visible
-from manor.provision.remote import NodeTooOld
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volumes.operation import Operation
 
@@ -24,8 +23,6 @@ def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]
             continue
         try:
             notes = nodes.call(step.target, ReadNotes(volume=step.volume)).notes
-        except NodeTooOld:
-            continue
         except ManorError as error:
             remedy = f"the data is in place, and `manor volumes wait {step.volume}` checks its services"
             raise ManorError(f"the passwords in {step.volume} are unchecked: {error}; {remedy}") from error

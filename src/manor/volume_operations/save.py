@@ -15,12 +15,10 @@ from pathlib import Path
 from typing import IO, Final
 
 from manor.client import changes
-from manor.client.wait import WaitFailed, retry
+from manor.client.wait import WaitFailed
 from manor.config.errors import ManorError
 from manor.databases.dump_check import DumpCheck
 from manor.deployment.execute.verifier import verify_services
-from manor.deployment.node_features import nodes_without
-from manor.features import Feature
 from manor.model.cluster_actions import NoteVolumeSave
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
@@ -78,7 +76,8 @@ def save_volume(access: VolumeAccess, request: SaveRequest) -> Path:
         raise ManorError(f"{path} has no tables, so it is no copy of {volume.name}; {remedy}")
     if not request.last_backup:
         place = f"{socket.gethostname()}:{path.name}"
-        with contextlib.suppress(ManorError):  # an older leader keeps no such record
+        # The file is saved, whether or not the leader can record that.
+        with contextlib.suppress(ManorError):
             access.apply(NoteVolumeSave(volume=volume.name, place=place, size=str(path.stat().st_size)))
     verify_services(access.agent, stopped, access.say, done=f"{path} is saved", must_serve=False)
     return path
@@ -115,7 +114,7 @@ def _download(
 
 def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) -> None:
     """Archive the stopped volume. If the node can store it, the services start again before the download."""
-    is_spooled = _can_spool(access, key, node)
+    is_spooled = access.on_node(node, "can-spool", key) == "yes"
     if not is_spooled:
         access.say(f"{node} cannot store the archive, so the services of {key} stay stopped during the download")
     command = access.command(node, "archive-spooled" if is_spooled else "archive", key)
@@ -125,12 +124,6 @@ def write_archive(access: VolumeAccess, key: str, node: str, output: IO[bytes]) 
             write_locally([next(chunks, b"")] if is_spooled else chunks, output)
         access.release_lock(key)
         write_locally(chunks, output)
-
-
-def _can_spool(access: VolumeAccess, key: str, node: str) -> bool:
-    if node in retry(lambda: nodes_without(access.agent, Feature.SPOOL), access.say, access.agent):
-        return False
-    return access.on_node(node, "can-spool", key) == "yes"
 
 
 @contextlib.contextmanager

@@ -34,7 +34,7 @@ class _Obstacle(msgspec.Struct, frozen=True):
 
 
 def plan_start(evidence: Evidence, inspection: Inspection, cluster: ClusterKnowledge) -> StartPlan:
-    """Return what to start, what to leave out and what to fence. A finding refuses if that cannot be done."""
+    """Return what to start, what to leave out and what to fence."""
     node = evidence.node
     instances = [_with_volumes(instance, cluster) for instance in inspection.instances or ()]
     keys = {*inspection.assigned, *inspection.fences}.union(*(instance.volumes or () for instance in instances))
@@ -43,26 +43,17 @@ def plan_start(evidence: Evidence, inspection: Inspection, cluster: ClusterKnowl
     findings = [_describe_source(cluster), *describe_copies(evidence, inspection.copies)]
     starting = []
     left_out = []
-    unfenced = []
     for instance in instances:
         is_refused = instance.is_waiting and not instance.is_held
         volumes = _possible_volumes(instance, keys) if is_refused else instance.volumes or ()
         reason = next((obstacles[key].text for key in volumes if key in obstacles), None)
-        if reason is None and instance.is_held and (reason := _why_hold(node, instance, cluster)):
-            unfenced.append(instance)
+        if reason is None and instance.is_held:
+            reason = _why_hold(node, instance, cluster)
         if reason is not None:
             left_out.append(instance.name)
             findings.append(Finding(Severity.WARNING, f"{name_instance(instance.name)} is left out: {reason}"))
         elif instance.is_held:
             starting.append(instance)
-    if inspection.is_older and starting:
-        # Such a lithos releases all that it holds, so only a fence keeps an instance from starting.
-        needed = {key for instance in starting for key in instance.volumes or ()}
-        for instance in unfenced:
-            own = [key for key in _possible_volumes(instance, keys) if key in cluster.pins and key not in needed]
-            fences = {key: cluster.pins[key].generation for key in own} | fences
-            if not own:
-                findings.append(_cannot_leave_out(node, instance.name))
     return StartPlan(
         starting=[instance.name for instance in starting],
         left_out=left_out,
@@ -124,11 +115,3 @@ def _describe_source(cluster: ClusterKnowledge) -> Finding:
             Severity.NOTICE, "found no leader; checked against what the other nodes that respond have stored"
         )
     return Finding(Severity.NOTICE, "found no leader, and no other node that knows of a later change")
-
-
-def _cannot_leave_out(node: str, instance: str) -> Finding:
-    return Finding(
-        Severity.ERROR,
-        f"the manor on {node} is too old to start the others without {name_instance(instance)}",
-        remedy=f"bring {node} back into the cluster (`manor doctor`), or upgrade it with `manor setup`",
-    )

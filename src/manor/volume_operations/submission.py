@@ -18,7 +18,6 @@ from manor.client.killed_servers import warning_of_kills
 from manor.client.snapshot import ClusterSnapshot, fetch_schedule
 from manor.client.wait import Outcome
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.findings import warning_line
 from manor.http.client import Client
 from manor.model.cluster_actions import CancelVolumeOperation, StartVolumeOperation
@@ -30,9 +29,7 @@ from manor.trust.keys import KEY_BYTES
 from manor.volume_operations.runs import await_runs
 from manor.volumes.operation import Operation, Phase, Step, running_on
 
-_START: Final[Call[Order, str]] = Call(
-    name="start-transfer", response=str, needs=Feature.TRANSFERS, older=lambda _: ["manor.transfer.launcher", "start"]
-)
+_START: Final[Call[Order, str]] = Call(name="start-transfer", response=str)
 _LEADER_WITHIN_S: Final = 300.0  # an operation outlasts the reboot of a node that the majority needs
 
 
@@ -87,19 +84,15 @@ class Operations:
     def _connection(self) -> Connection:
         return Connection(self.agent, self.say)
 
-    def require_participants(self, steps: Collection[Step], backup_nodes: Collection[str] = ()) -> dict[str, NodeInfo]:
-        """Refuse if a node that stays silent has or gets a volume of these steps, or its backup. Return all nodes."""
-        return self._connection.wait(partial(participants_report, steps, backup_nodes), within_s=math.inf)
-
-    def are_available(self, steps: Collection[Step] = ()) -> bool:
-        """Return whether a majority can store operations, and no node that may become the leader is too old for them.
-
-        A node without a report is not taken for an old one. Refuses as `require_participants` does.
-        """
-        nodes = self.require_participants(steps).values()
-        reports = [node.report for node in nodes if node.state != "dead" and node.report is not None]
-        can_store = 2 * sum("disk" not in node.errors for node in nodes) > len(nodes)
-        return can_store and all(report.volume_operations is not None for report in reports)
+    def require_participants(self, steps: Collection[Step], backup_nodes: Collection[str] = ()) -> None:
+        """Refuse if a silent node has or gets a volume of these steps or its backup, or no majority can store them."""
+        nodes = self._connection.wait(partial(participants_report, steps, backup_nodes), within_s=math.inf)
+        failing = sorted(name for name, node in nodes.items() if "disk" in node.errors)
+        if 2 * len(failing) >= len(nodes):
+            raise ManorError(
+                f"verwalter cannot write to the disk of {', '.join(failing)}, so no majority can store this operation, "
+                "and no volume was changed; free space there or replace those nodes, and see `manor status`"
+            )
 
     def read(self) -> Mapping[str, Operation]:
         return fetch_schedule(self._connection).operations

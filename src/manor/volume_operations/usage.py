@@ -9,7 +9,6 @@ from manor.backup.protocol import CheckUpload, CheckUsed
 from manor.config.errors import ManorError
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import VolumeInfo, users_of
-from manor.provision.remote import NodeTooOld
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_nodes import BackupNodes
 from manor.volume_operations.lookup import fetch_inventory
@@ -20,8 +19,6 @@ def check_upload(access: VolumeAccess, key: str, node: str) -> str:
     """Return why services probably would not find an upload, or nothing. Raises ManorError if that is certain."""
     try:
         return BackupNodes(access).call(node, CheckUpload(volume=key)).doubt
-    except NodeTooOld:
-        return ""
     except BackupFailed as error:
         raise ManorError(f"nothing was loaded: {error}") from error
 
@@ -40,8 +37,6 @@ def require_used(access: VolumeAccess, steps: Sequence[Step], *, accepts_doubt: 
             continue
         try:
             doubt = BackupNodes(access).call(volume.node, CheckUsed(volume=step.volume)).doubt
-        except NodeTooOld:
-            continue
         except BackupFailed as error:
             raise ManorError(f"the data is in {step.volume}, but is not used: {error}") from error
         if doubt and not accepts_doubt:

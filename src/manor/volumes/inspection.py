@@ -66,4 +66,3 @@ class Inspection(msgspec.Struct, frozen=True, kw_only=True):
     copies: dict[str, InspectedCopy | None] = {}  # None: it has none. A volume that it cannot tell about is left out
     errors: dict[str, str] = {}  # why it cannot, by volume
     instances: list[InspectedInstance] | None = None  # None: lithos does not run
-    is_older: bool = False  # its release examines no copies, and can only start all held instances

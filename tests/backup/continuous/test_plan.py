@@ -11,17 +11,15 @@ from manor.backup.continuous import moments, retention
 from manor.backup.continuous.model import BASE, Base, Fork, Listing, Piece, Settings, Stream
 from manor.backup.history import UnclearChoice
 from manor.backup.model import Replay
-from manor.backup.protocol import Measure, Response
+from manor.backup.protocol import Response
 from manor.backup.restore_description import describe_step
 from manor.backup.restore_plan import NoBackup
 from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.cli.data.backup_restore import parse_time
 from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
-from manor.volume_operations import backup_nodes
 from manor.volume_operations.later_changes import plan_without_later_changes
 from manor.volume_operations.release_times import moment_before
 from manor.volumes.pin import Arrival, Fill, RestorableSpan, RestorePoint
@@ -483,9 +481,6 @@ def test_a_moment_before_the_first_base_of_restored_content_uses_the_base_that_i
     assert (before.replay.stream, before.replay.redo, before.replay.consistent) == ("t", 1200, 1211)
     assert (after.id, after.replay.parent) == ("t-23.", None)
     assert [span.since // HOUR for span in moments.spans(remaining(listing, 30, 20))] == [5, 21]
-
-    needed = [backup_nodes._needed_feature(Measure(snapshot=one)) for one in (before, after)]
-    assert needed == [Feature.FORKED_REPLAYS, Feature.CONTINUOUS_BACKUPS]
 
 
 @pytest.mark.parametrize("lost", ["s-5.", "s11", "t12", "settings"])

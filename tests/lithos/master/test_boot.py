@@ -9,14 +9,12 @@ import pytest
 
 from manor.cli.nodes import start
 from manor.config.errors import ManorError
-from manor.features import Feature
 from manor.kernel.files import write_whole
 from manor.kernel.process import boot_id
 from manor.lithos.commands.boot_override import override_boot_hold
 from manor.lithos.commands.fence import fence_volumes
 from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon
 from manor.model.schedule_parts import Schedule
-from manor.provision.remote import THIS_MACHINE, Remote
 from manor.volume_operations.evidence import ClusterKnowledge
 from manor.volumes.fence import FenceRequest
 from tests.lithos.machine import PATIENCE_S
@@ -70,21 +68,13 @@ def override(machine, monkeypatch):
     """Run the command on this machine, as node3. The arguments are what the cluster knows."""
     login = installed_node(machine.root)
 
-    class Node(Remote):
-        def _shell(self, script, options=()):
-            paths = {"/run/lithos": machine.run_dir, "/var/lib/verwalter": machine.root, "/etc/lithos": machine.root}
-            return login._shell(re.sub("|".join(paths), lambda match: str(paths[match[0]]), script))
-
-    def run(*, is_older=False, within_s=PATIENCE_S, **knowledge):
-        features = set(Feature) - {Feature.INSPECTION} if is_older else Feature
-        (machine.root / "features").write_text("\n".join(features))
-
+    def run(*, within_s=PATIENCE_S, **knowledge):
         def call(_remote, request):
-            return override_boot_hold(machine.config, within_s, None if is_older else request)
+            return override_boot_hold(machine.config, within_s, request)
 
         monkeypatch.setattr(start, "_OVERRIDE", call)
         monkeypatch.setattr(start, "ask_cluster", lambda *_: ClusterKnowledge(**knowledge))
-        start.start_services(Node(THIS_MACHINE), "node3", confirmed=True, cluster=object())
+        start.start_services(login, "node3", confirmed=True, cluster=object())
 
     return run
 
@@ -133,7 +123,6 @@ def leader_knows(host, generation, **state):
     return {"leader": "node1", "schedule": Schedule(schedule), "pins": Schedule(schedule).pins}
 
 
-@pytest.mark.parametrize("is_older", [False, True])
 @pytest.mark.parametrize(
     ("knowledge", "reason"),
     [
@@ -142,9 +131,9 @@ def leader_knows(host, generation, **state):
     ],
     ids=["restored", "stopped"],
 )
-def test_what_is_left_out_stays_down_when_lithos_restarts(machine, override, capsys, knowledge, reason, is_older):
+def test_what_is_left_out_stays_down_when_lithos_restarts(machine, override, capsys, knowledge, reason):
     boot_with_database(machine)
-    override(is_older=is_older, within_s=3 if is_older else PATIENCE_S, **knowledge)
+    override(**knowledge)
     assert f"shop/db.0 is left out: {reason}" in capsys.readouterr().err
     wait_until(lambda: machine.instances()["shop/web-a.0"].pid, machine.describe)
     machine.kill()
@@ -152,7 +141,7 @@ def test_what_is_left_out_stays_down_when_lithos_restarts(machine, override, cap
     machine.restarted(2)
     wait_until(lambda: re.search("fenced|waits for a schedule", machine.error("shop/db-a.0")), machine.describe)
     with pytest.raises(ManorError, match="nothing was started on node3"):
-        override(is_older=is_older, **knowledge)
+        override(**knowledge)
     assert machine.instances()["shop/db-a.0"].pid is None
 
     write_whole(machine.root / "volumes.json", json.dumps({"labels": {KEY: {"id": "a", "generation": 10}}}).encode())
@@ -170,14 +159,13 @@ def test_a_stale_database_that_an_earlier_override_has_started_is_stopped(machin
     wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_a_fenced_service_is_named_and_the_remedy_starts_it(machine, override, capsys, is_older):
+def test_a_fenced_service_is_named_and_the_remedy_starts_it(machine, override, capsys):
     boot_with_database(machine)
     override()
     fence_volumes(FenceRequest(generations={KEY: 5}), machine.config)
     wait_until(lambda: "fenced" in machine.error("shop/db-a.0"), machine.describe)
     with pytest.raises(ManorError, match="nothing was started"):
-        override(is_older=is_older)
+        override()
     fence = re.search(r"db.0 is left out: it is fenced.* delete (\S+) there", capsys.readouterr().err)
     Path(fence[1]).unlink()
     wait_until(lambda: machine.instances()["shop/db-a.0"].pid, machine.describe)

@@ -10,7 +10,6 @@ from manor.cli.confirmation import confirm
 from manor.client import changes
 from manor.client.wait import Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError, visible
-from manor.features import Feature
 from manor.findings import report_findings
 from manor.lithos.commands.boot_override import Overridden, has_started
 from manor.lithos.formats.boot_override import BootOverride
@@ -24,9 +23,7 @@ from manor.volume_operations.fencing import FENCE
 from manor.volume_operations.start_plan import StartPlan, plan_start
 from manor.volumes.fence import FenceRequest
 
-_OVERRIDE: Final[Call[BootOverride, Overridden]] = Call(
-    name="override-boot-hold", response=Overridden, needs=Feature.BOOT_HOLD, older=lambda _: ()
-)
+_OVERRIDE: Final[Call[BootOverride, Overridden]] = Call(name="override-boot-hold", response=Overridden)
 
 
 def start_services(remote: Remote, node: str, *, confirmed: bool, cluster: Cluster | None = None) -> None:

@@ -13,7 +13,6 @@ from manor.deployment.services import pick_services
 from manor.lithos.commands.process_list import ContainerProcess
 from manor.lithos.commands.ps import size
 from manor.model.names import name_instance
-from manor.shell import shell_script
 
 
 class ServiceProcess(ContainerProcess, kw_only=True):
@@ -37,7 +36,7 @@ def _run(context: Context) -> None:
             service_of |= dict.fromkeys(instances, service.service)
     processes = [
         ServiceProcess(service=service_of[process.instance], node=node, **msgspec.structs.asdict(process))
-        for node, output in run_on_nodes(context, shell_script("top"), by_node).items()
+        for node, output in run_on_nodes(context, 'exec lithos_ps --processes "$@"', by_node).items()
         for process in msgspec.json.decode(output, type=list[ContainerProcess])
     ]
     processes.sort(key=lambda process: (process.service, process.node, process.instance, process.pid))
