@@ -22,6 +22,7 @@ from manor.model.allowed_domains import DomainAllowance
 from manor.model.documents import convert_leniently
 from manor.model.ingress.assets import AssetSource
 from manor.model.ingress.routes import Route, scheduled_routes
+from manor.model.network.service_map import ReleaseIp
 from manor.model.responses import NodeMode, RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
 from manor.model.schedule import COUNT_MAX, found_at
@@ -102,6 +103,7 @@ class ServicePart(Struct, frozen=True, kw_only=True):
     request_ports: list[int] = []
     listens: bool = False
     backends: dict[str, ServiceBackend] = {}  # by node
+    release_ips: list[ReleaseIp] = []
 
 
 class NetworkPart(Struct, frozen=True, kw_only=True):

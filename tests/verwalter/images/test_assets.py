@@ -50,8 +50,10 @@ def test_a_new_node_and_one_that_was_down_serve_the_assets_of_every_release(tmp_
 
         project.mkdir()
         user.manor(project, "setup", "node1", "node2", "node3")
-        deploy(1, setting="")
+        deploy(0, setting="")
+        deploy(1)
         deploy(2)
+        assert get(cluster, "node1", "/static/0.js") == 404
         assert [scripts(node) for node in ("node1", "node2", "node3")] == [["1", "2", 404, 404, "2"]] * 3
 
         cluster.kill_node("node3")

@@ -4,12 +4,13 @@ import os
 import time
 
 import pytest
+from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.model.ingress import assets
 from manor.model.ingress.assets import AssetSource, parse_assets
-from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores
+from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, list_assets
 
 DAY_S = 86_400
 
@@ -25,16 +26,20 @@ class Site:
             file = self.images / name / "app/static" / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_text(text)
-        return AssetSource(name, setting)
+        return AssetSource(name, setting, entry=f"web-{name}")
 
     def run(self, *sources):
-        self.store.apply(sources, self.images)
+        """Follow these releases, each of which sends what its image has."""
+        self.store.follow(sources)
+        for source in sources:
+            for path in list_assets(self.images, source):
+                self.store.collect(source, path, (self.images / source.image / "app" / path).read_bytes())
         self.store.settle()
         return {path: (self.served / path).read_text() for path in self.store.list_stored()}
 
     def age(self, days):
-        for path, asset in self.store.list_stored().items():
-            os.utime(self.served / path, (0, asset.used_at - days * DAY_S))
+        for file in {path.stat().st_ino: path for path in self.served.parent.rglob("*.js")}.values():
+            os.utime(file, (0, file.stat().st_mtime - days * DAY_S))
 
 
 @pytest.fixture
@@ -42,23 +47,39 @@ def site(tmp_path):
     return Site(tmp_path)
 
 
-def test_only_what_a_running_release_lacks_is_served(site):
-    first = site.release("v1", {"one.js": "1", "logo.svg": "old"})
+def replaced(source):
+    return replace(source, fate="replaced")
+
+
+def withdrawn(source):
+    return replace(source, fate="withdrawn")
+
+
+def test_the_files_of_a_replaced_release_are_served_unless_the_running_one_has_sent_its_own(site):
+    first = site.release("v1", {"one.json": "1", "logo.svg": "old"})
     second = site.release("v2", {"js/two.js": "2", "logo.svg": "new"})
     assert site.run(first) == {}
-    assert site.run(first, second) == {"static/one.js": "1", "static/js/two.js": "2"}
-    assert site.run(second) == {"static/one.js": "1"}
-    assert site.run(first) == {"static/js/two.js": "2"}, "after a rollback"
+    assert site.run(replaced(first), second) == {"static/one.json": "1", "static/logo.svg": "old"}
+    assert site.run(second) == {"static/one.json": "1"}
+
+
+def test_a_rollback_keeps_only_code(site):
+    first, third = site.release("v1", {"one.js": "1"}), site.release("v3", {})
+    second = site.release("v2", {"two.js": "2", "two.js.map": "source", "leak.json": "key", "scan.png": "passport"})
+    site.run(second)
+    assert len(site.run(replaced(second), third)) == 4
+    site.run(second, withdrawn(third))
+    assert site.run(first, withdrawn(second)) == site.run(first) == {"static/two.js": "2"}
 
 
 def test_a_file_stays_for_a_week_after_its_release_whatever_becomes_of_the_image(site):
     first, second = site.release("v1", {"one.js": "1"}), site.release("v2", {"two.js": "2"})
-    site.run(first, second)
+    site.run(replaced(first), second)
     site.age(30)
-    assert len(site.run(first, second)) == 2, "a canary may take any time"
-    site.age(30)
-    site.run(second)
+    site.store.settle()
+    assert list(site.store.list_stored()) == ["static/one.js"], "a canary may take any time"
     (site.images / "v1").rename(site.images / "gone")
+    site.run(second)
     site.store = AssetStore(site.served)
     site.age(6.9)
     assert site.run(second) == {"static/one.js": "1"}
@@ -66,8 +87,8 @@ def test_a_file_stays_for_a_week_after_its_release_whatever_becomes_of_the_image
     assert site.run(second) == {}
 
 
-def test_a_node_that_was_down_during_the_update_keeps_the_earlier_files(site):
-    site.run(site.release("v1", {"one.js": "1"}))
+def test_a_node_that_was_down_during_the_update_keeps_the_earlier_code(site):
+    site.run(site.release("v1", {"one.js": "1", "perhaps-withdrawn.json": ""}))
     site.store = AssetStore(site.served)
     assert site.run(site.release("v2", {"two.js": "2"})) == {"static/one.js": "1"}
 
@@ -80,27 +101,25 @@ def test_of_two_files_with_one_name_the_later_is_kept(site):
 
 
 def test_the_oldest_files_go_first_and_too_large_a_release_is_refused(site, monkeypatch):
-    monkeypatch.setattr(assets, "SERVICE_BYTES_MAX", 8)
+    monkeypatch.setattr(assets, "SERVICE_BYTES_MAX", 12)
     for number in range(5):
         site.age(1)
         served = site.run(site.release(f"v{number}", {f"{number}.js": "four"}))
     assert sorted(served) == ["static/2.js", "static/3.js"]
     with pytest.raises(ManorError, match="name only the directory of hashed files"):
-        site.run(site.release("large", {"a.js": "five!"}))
+        site.run(site.release("large", {"a.js": "too long"}))
 
 
-def test_neither_links_nor_pages_nor_hidden_files_are_kept(site, tmp_path):
+def test_neither_links_nor_pages_nor_hidden_files_are_requested(site, tmp_path):
     first = site.release("v1", {"a.js": "", "index.php": "", "index.html": "", ".vite/manifest.json": ""})
     (site.images / "v1/app/secrets.json").write_text("secret")
     (site.images / "v1/app/static/link.json").symlink_to("../secrets.json")
     (site.images / "v1/app/static/up").symlink_to("..")
     (site.images / "v1/app/host").symlink_to(site.images / "v1/app/static")
-    second = site.release("v2", {"b.js": ""})
-    assert sorted(site.run(first, second)) == ["static/a.js", "static/b.js"]
-    site.store = AssetStore(site.served.with_name("other"))
-    assert site.run(AssetSource("v1", "/app/host:/host"), AssetSource("v2", "/app/host:/host")) == {}
+    assert list_assets(site.images, first) == ["static/a.js"]
+    assert list_assets(site.images, AssetSource("v1", "/app/host:/host")) == []
     with pytest.raises(ManorError, match="not a valid image name"):
-        site.run(AssetSource("../images/v1", "/app/host:/host"))
+        list_assets(site.images, AssetSource("../images/v1", "/app/host:/host"))
     with pytest.raises(FileNotFoundError):
         site.store.read("../.web.json")
 
@@ -111,8 +130,7 @@ def test_layers_are_merged(site):
     (site.images / "top/link").symlink_to("/app/static")
     deleted = frozenset({b"app/static/deleted.js", b"app/static/gone"})
     (site.images / "top" / LAYER_FILE).write_bytes(bytes(LayerFile(("base",), deleted)))
-    site.run(top)
-    assert site.run(site.release("v2", {}, top.setting)) == {"kept.js": "base", "changed.js": "top"}
+    assert list_assets(site.images, top) == ["changed.js", "kept.js"]
 
 
 def test_another_node_adds_only_current_assets_that_no_running_release_has(site):

@@ -27,22 +27,26 @@ ROUTES = [
         {"path": "/static/office", "allow": ["192.0.2.0/24"]},
         {"path": "/v2", "strip-path": True, "headers": {"Cache-Control": "immutable"}},
     ),
+    *routes("shop/web", {"domain": "sticky.test", "sticky": True}),
     *routes("blog/web", {"domain": "blog.test"}),
     *routes("closed/web", {"domain": "closed.test"}),
 ]
 
 
 class Release(http.server.BaseHTTPRequestHandler):
-    """Has the paths that name it. A single-page application's are all there."""
+    """Has the paths that name it. For any other below /static, it sends a page, as a single-page application does."""
 
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
         self.server.requests.append((self.command, self.path, self.client_address))
         self.rfile.read(int(self.headers["Content-Length"] or 0))
-        is_found = self.server.name in self.path or self.path.startswith("/static/")
+        is_found = self.server.name in self.path
+        is_page = not is_found and self.path.startswith("/static/") and "gone" not in self.path
         body = f"{self.server.name} {self.path}".encode()
-        self.send_response(200 if is_found else 404)
+        status = self.path.partition("?status=")[2] or (200 if is_found or is_page else 404)
+        self.send_response(int(status))
+        self.send_header("Content-Type", "text/html; charset=utf-8" if is_page else "text/plain")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -61,8 +65,8 @@ class Site:
         self.start(SERVICE_IP, "old")
         releases = {"shop/web": [OLD_IP, NEW_IP]}
         closed = {"closed": Maintenance(ts=1, services=("*",))}
-        services = ["blog/web", "closed/web", "shop/web"]
-        ingress.serve(ROUTES, release_addresses=releases, maintenance=closed, asset_services=services)
+        paths = {"blog/web": "", "closed/web": "/static", "shop/web": "/static"}
+        ingress.serve(ROUTES, release_addresses=releases, maintenance=closed, asset_paths=paths)
         assert wait_until(lambda: ingress.problems() is not None and [ingress.problems()]) == [[]]
         wait_until(lambda: not ingress.status().undecided_schemes)
 
@@ -106,6 +110,41 @@ def test_a_kept_asset_is_served_in_place_of_the_index_of_a_single_page_applicati
     assert site.send("/static/")[1] == b"old /static/"
     _, body, headers = site.send("/v2/static/a%20b.js")
     assert (body, headers.get_all("Cache-Control")) == (SCRIPT, ["immutable"])
+
+
+def test_the_service_is_asked_before_a_kept_asset_is_sent(site):
+    for path in ("static/old.js", "static/gone.js"):
+        site.keep(path)
+    assert site.send("/static/old.js")[:2] == (200, b"old /static/old.js")
+    assert site.send("/v2/static/old.js")[:2] == (200, b"old /static/old.js")
+    assert site.send("/static/gone.js")[:2] == (200, SCRIPT)
+    assert site.send("/static/gone.css")[:2] == (404, b"old /static/gone.css")
+    for status in (302, 400, 401, 403, 410, 500, 503):
+        path = f"/static/gone.js?status={status}"
+        assert site.send(path)[:2] == (status, f"old {path}".encode())
+
+
+@pytest.mark.parametrize(("host", "prefix"), [("shop.test", ""), ("shop.test", "/v2"), ("sticky.test", "")])
+def test_an_asset_comes_from_the_release_that_has_it_while_two_run(site, host, prefix):
+    def get(name):
+        return site.send(f"{prefix}/static/{name}", host=host)[1]
+
+    site.start(NEW_IP, "new")
+    site.files.mark_overlaps(["shop/web"])
+    site.keep("static/earlier.js")
+    assert get("new.js") == b"new /static/new.js", "although the other virtual IP refuses"
+    site.start(OLD_IP, "old")
+    for _ in range(2):
+        assert get("new.js") == b"new /static/new.js"
+        assert get("old.js") == b"old /static/old.js"
+        assert get("earlier.js") == SCRIPT
+        assert get("unknown.js") == b"old /static/unknown.js"
+        site.keep("static/new.js")
+    assert get("old-and-new.js") == b"old /static/old-and-new.js", "a canary keeps its share"
+    site.requests.clear()
+    assert [site.send(f"/static/{name}/new.js")[0] for name in ("admin", "office")] == [401, 403]
+    assert not site.requests
+    assert site.send("/static/admin/new.js", **LOGIN)[1] == b"new /static/admin/new.js"
 
 
 def test_a_route_protects_its_assets_and_no_project_reads_those_of_another(site):

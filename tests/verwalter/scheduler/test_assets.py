@@ -1,4 +1,4 @@
-"""No instance of a new release starts before every ingress has the assets of both."""
+"""No instance of a new release starts before every ingress has kept the assets of the old one."""
 
 import copy
 
@@ -40,34 +40,46 @@ def shop():
     return WatchedProject(copy.deepcopy(FIRST))
 
 
+def fates(shop):
+    return {source.image: source.fate for source in sources(shop).get("web", ())}
+
+
 def test_an_update_waits_for_each_node_that_keeps_assets(shop):
-    applied = {"assets": {"shop/web": sources_digest(BOTH)}}
-    report(shop, applied, {"assets": {}}, {"assets": {}, "is_enabled": False})
     deploy(shop, "v2", assets=SETTING)
+    assert fates(shop) == {"web.v2": "stays"}, "nothing is kept of the release before the setting"
     shop.run(60)
-    assert sources(shop) == {"web": BOTH}, "the release that adds the setting protects the one before it"
+    applied = {"assets": {"shop/web": sources_digest([AssetSource(f"web.{v}", SETTING) for v in ("v2", "v3")])}}
+    report(shop, applied, {"assets": {}}, {"assets": {}, "is_enabled": False})
+    deploy(shop, "v3", assets=SETTING)
+    shop.run(60)
+    assert fates(shop) == {"web.v2": "replaced", "web.v3": "stays"}
+    assert {source.entry for source in sources(shop)["web"]} == {"web-a", "web-b"}
     late = list(shop.play.machines)[1]
     assert shop.play.schedule["roles"]["shop"]["update"]["waits_for"] == f"the assets on {late}"
-    assert "web.v2" not in images(shop)
+    assert "web.v3" not in images(shop)
     report(shop, applied, applied, {})
-    assert shop.run(50) == "v2"
-    assert sources(shop) == {"web": BOTH[1:]}
+    assert shop.run(50) == "v3"
+    assert fates(shop) == {"web.v3": "stays"}
+    shop.act("rollback")
+    assert fates(shop) == {"web.v2": "stays", "web.v3": "withdrawn"}
 
 
 def test_a_node_that_never_gets_them_holds_up_no_update_for_ever(shop):
-    report(shop, *[{"assets": {}}] * 3)
     deploy(shop, "v2", assets=SETTING)
-    assert shop.run(180) == "v2"
+    shop.run(60)
+    report(shop, *[{"assets": {}}] * 3)
+    deploy(shop, "v3", assets=SETTING)
+    assert shop.run(180) == "v3"
 
 
 def test_nothing_is_kept_of_a_release_that_removes_the_setting(shop):
     deploy(shop, "v2", assets=SETTING)
     shop.run(60)
     deploy(shop, "v3")
-    assert sources(shop) == {"web": BOTH[1:]}
+    assert list(fates(shop)) == ["web.v2"]
     assert (shop.run(60), sources(shop)) == ("v3", {})
     shop.act("rollback")
-    assert sources(shop) == {"web": BOTH[1:]}
+    assert list(fates(shop)) == ["web.v2"]
 
 
 def deploy_routes(shop, version, *routes, **others):
@@ -111,7 +123,7 @@ def test_only_public_files_are_kept_during_an_update_that_changes_a_protection(s
         return deploy_routes(shop, *arguments, **others)[0]
 
     private = {"path": "/static/admin", "allow": ["192.0.2.1"]}
-    assert count("v2", {}) == 2
+    assert count("v2", {}) == 1
     assert count("v3", {}, private) == 1
     assert count("v4", {}, private) == 2
     assert count("v5", {}, private | {"allow": ["192.0.2.2"]}) == 0

@@ -42,6 +42,9 @@ def _run(context: Context) -> None:
         note.record(change.role, change.wanted.rollback_to)
     carry_out(session, [change], plans, options)
     note.clear()
+    if change.wanted.release and any(daemon.assets for daemon in change.wanted.release.daemons.values()):
+        kept = "the scripts, styles and fonts of the release that was rolled back stay available to open pages"
+        session.note(f"{project}: {kept}; to withdraw them, deploy once without `assets`")
 
 
 def _unfinished_target(session: Session, project: str, note: UnconfirmedRollback) -> str | None:

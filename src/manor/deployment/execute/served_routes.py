@@ -66,9 +66,8 @@ def _describe_unserved(role: str, asset: UnservedAsset) -> str:
         response = {0: "nothing", 200: "a page"}.get(asset.status, asset.status)
         cause = f"it answers {asset.path} with {response}"
     effect = f"open pages {'will' if asset.is_certain else 'may'} lose its assets"
-    remedy = "in `assets`, name a public directory and the path at which the server offers it"
-    risk = "the next release with this line makes those files public"
-    return visible(f"{role}/{asset.daemon} runs, but {effect}: {cause}; {remedy}, because {risk}")
+    remedy = "in `assets`, name a directory and the path at which the server offers it without a login"
+    return visible(f"{role}/{asset.daemon} runs, but {effect}: {cause}; {remedy}")
 
 
 def _observe(connection: Connection, routes: Sequence[Route]) -> RouteReport:

@@ -1,11 +1,11 @@
-"""Assets: the public files of a service's image, which the ingress keeps after their release. No I/O."""
+"""Assets: the files that a service sends to anyone, which the ingress keeps after their release. No I/O."""
 
 from __future__ import annotations
 
 import re
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -17,7 +17,7 @@ KEPT_DAYS: Final = 7
 # A node keeps this much for a service. Half of it is the limit of one release, so that two always fit.
 SERVICE_BYTES_MAX: Final = 512 * 2**20
 SERVICE_FILES_MAX: Final = 50_000
-_FILE_BYTES_MAX: Final = 32 * 2**20
+FILE_BYTES_MAX: Final = 32 * 2**20
 
 # Only these are assets, by their suffixes. Pages and server-side scripts must end with their release.
 CONTENT_TYPES: Final = {
@@ -44,16 +44,30 @@ CONTENT_TYPES: Final = {
     "video/webm": "webm",
 }
 _SUFFIXES: Final = tuple(f".{suffix}" for suffixes in CONTENT_TYPES.values() for suffix in suffixes.split())
+# An open page cannot go on without these.
+_CODE_SUFFIXES: Final = (".js", ".mjs", ".css", ".wasm", ".otf", ".ttf", ".woff", ".woff2")
 _NAMES: Final = r"(?:/(?!\.\.?(?:[/:]|\Z))[^/:\x00-\x1f]{1,255})"
 _SETTING: Final = re.compile(rf"(?=.{{1,1000}}\Z)({_NAMES}+)/?:(?=/)({_NAMES}*)/?")
 
 
 class AssetSource(msgspec.Struct, frozen=True):
-    """A release's image of a service, and its setting `DIRECTORY:URL_PATH`."""
+    """A release's image of a service, and its setting `DIRECTORY:URL_PATH`.
+
+    Attributes:
+        protection: the `protection_digest` of the release's routes.
+        entry: that of its instances. Without one, nothing is requested from them.
+        fate: what the update in progress does to the release. A rollback withdraws it.
+    """
 
     image: str
     setting: str
-    protection: int = 0  # the `protection_digest` of the release's routes
+    protection: int = 0
+    entry: str = ""
+    fate: Literal["stays", "replaced", "withdrawn"] = "stays"
+
+    def outlives(self, path: str) -> bool:
+        """Return whether a file is kept after this release. Unless a newer one is known to replace it, only code is."""
+        return self.fate == "replaced" or path.lower().endswith(_CODE_SUFFIXES)
 
     @property
     def scope(self) -> str:
@@ -90,7 +104,7 @@ def parse_assets(setting: str) -> tuple[str, str]:
 def is_asset(path: str, size: int) -> bool:
     """Return whether a relative path is one that the ingress may serve. A hidden file is not."""
     is_visible = path.isprintable() and all(name and name[0] != "." for name in path.split("/"))
-    return is_visible and path.lower().endswith(_SUFFIXES) and size <= _FILE_BYTES_MAX
+    return is_visible and path.lower().endswith(_SUFFIXES) and size <= FILE_BYTES_MAX
 
 
 def find_excess(sizes: Collection[int]) -> str | None:

@@ -36,14 +36,8 @@ def _options_at(route: Route, routes: Iterable[Route]) -> RouteOptions:
     own = route.options or RouteOptions()
     others = [other.options or RouteOptions() for other in routes if other.domain == route.domain]
     same = [other for other in others if other.shown_path == own.shown_path]
-    covering = same or [other for other in others if _covers(other, own)]
+    covering = same or [other for other in others if other.match != "exact" and other.takes(own.path)]
     return max(covering, key=lambda one: (len(one.path), one.is_protected), default=RouteOptions())
-
-
-def _covers(outer: RouteOptions, inner: RouteOptions) -> bool:
-    if outer.match == "segments":
-        return f"{inner.path}/".startswith(f"{outer.path.rstrip('/')}/")
-    return outer.match == "prefix" and inner.path.startswith(outer.path)
 
 
 def _common_addresses(first: tuple[str, ...] | None, second: tuple[str, ...] | None) -> tuple[str, ...] | None:

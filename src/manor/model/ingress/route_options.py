@@ -59,6 +59,17 @@ class RouteOptions(
             return f"{self.path} (exactly)"
         return f"{self.path}*" if self.match == "prefix" and self.path != "/" else self.path.rstrip("/")
 
+    @property
+    def specificity(self) -> tuple[int, bool, bool, bool]:
+        """Of the routes of a domain that take a path, the one with the highest value gets the request."""
+        path = self.path.rstrip("/") if self.match == "segments" else self.path
+        return len(path), self.match == "exact", self.is_protected, self.match == "segments"
+
+    def takes(self, path: str) -> bool:
+        if self.match == "segments":
+            return f"{path}/".startswith(f"{self.path.rstrip('/')}/")
+        return path == self.path if self.match == "exact" else path.startswith(self.path)
+
     def __problems__(self) -> Problems:
         if not re.fullmatch(_PATH, self.path):
             yield ("path",), "invalid path; write one such as `/api`, of up to 200 letters, digits and `._~@:+=,-`"

@@ -1,4 +1,4 @@
-"""Keep this node's stores of assets in line with the schedule, and fetch from other nodes what it has missed."""
+"""Fill a node's stores of assets: from the ready releases of the schedule, and from other nodes what it has missed."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import random
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -19,18 +21,25 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.kernel.timed_wait import wait_at_most
-from manor.model.ingress.assets import AssetSource, UnservedAsset, sources_digest
-from manor.model.ingress.status import IngressFault
-from manor.model.schedule_parts import Schedule
+from manor.model.ingress import routes as ingress
+from manor.model.ingress.assets import SERVICE_BYTES_MAX, AssetSource, UnservedAsset, sources_digest
+from manor.model.ingress.status import IngressFault, routes_digest
+from manor.model.schedule_parts import Schedule, ServicePart
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.ingress.asset_check import find_unserved
+from manor.verwalter.ingress.asset_requests import find_unserved, request_asset
 from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image, list_assets
 
 _RETRY_S: Final = 2.0
 _UPKEEP_S: Final = 3_600.0
 _PEERS_ASKED: Final = 3
+_BACKOFF_MAX_S: Final = 60.0
+_FAILURES: Final = (OSError, ManorError, ValueError)
+# Services that hang must not use up the threads of deliveries.
+_REQUEST_THREADS: Final = ThreadPoolExecutor(8, "assets")
+# Nodes of 1.1.0 ask and answer at `assets`, and their files come from images.
+_PEER_PATH: Final = "sent-assets"
 
 
 class _Query(msgspec.Struct, frozen=True):
@@ -42,14 +51,24 @@ class _Query(msgspec.Struct, frozen=True):
 
 
 class _Wanted(msgspec.Struct, frozen=True):
-    sandbox: str
+    service: ServicePart
     sources: list[AssetSource]
-    is_draining: bool  # instances of the last sources may still get requests
+
+
+class _Collection(msgspec.Struct):
+    """What is left to request from a release, and how many more bytes it may send."""
+
+    paths: deque[str]
+    room: int = SERVICE_BYTES_MAX // 2
 
 
 class _Service(msgspec.Struct):
     store: AssetStore
+    wanted: _Wanted | None = None
     lock: asyncio.Lock = msgspec.field(default_factory=asyncio.Lock)
+    changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+    collector: asyncio.Task[None] | None = None
+    collector_fault: IngressFault | None = None
     is_applied: bool = False
     is_settled: bool = False
     catch_up_at: float = 0.0
@@ -58,29 +77,37 @@ class _Service(msgspec.Struct):
 class AssetKeeper:
     """`digests` and `faults` are for the node's report, by service. An update awaits the digest of its sources."""
 
-    def __init__(self, root: Path, node: Node, client: PeerClient, images: ImageStore) -> None:
+    def __init__(
+        self, root: Path, node: Node, client: PeerClient, images: ImageStore, virtual_ips: Callable[[], IPv4Network]
+    ) -> None:
         self.digests: dict[str, int] = {}
-        self.faults: dict[str, IngressFault] = {}
+        self._store_faults: dict[str, IngressFault] = {}
         self.on_change: Callable[[], None] = lambda: None
         self._root, self._node, self._client, self._images = root, node, client, images
+        self._virtual_ips = virtual_ips
         self._schedule = Schedule()
         self._services: dict[str, _Service] = {}
         self._changed = asyncio.Event()
         self._applied = asyncio.Event()
 
     @property
-    def route(self) -> Route:
-        return Route("POST", f"{PATH}/assets", self._respond, "c")
+    def faults(self) -> dict[str, IngressFault]:
+        of_collectors = {name: one.collector_fault for name, one in self._services.items() if one.collector_fault}
+        return of_collectors | self._store_faults
 
-    def find_unserved(self, role: str, virtual_ips: IPv4Network) -> list[UnservedAsset]:
+    @property
+    def route(self) -> Route:
+        return Route("POST", f"{PATH}/{_PEER_PATH}", self._respond, "c")
+
+    def find_unserved(self, role: str) -> list[UnservedAsset]:
         """Check the URL path of each service of a role that runs one release. Blocks."""
         schedule, found = self._schedule, []
         for name, wanted in _find_wanted(schedule):
-            place = self._images.place(wanted.sandbox) if name.partition("/")[0] == role else None
+            place = self._images.place(wanted.service.sandbox) if name.partition("/")[0] == role else None
             if place is not None and len(wanted.sources) == 1:
-                virtual_ip = str(virtual_ips[schedule.network.services[name].number])
-                routes = [route for route in schedule.routes if route.service == name]
-                found.append(find_unserved(virtual_ip, routes, list_assets(place.image_dir, wanted.sources[0])))
+                address = str(self._virtual_ips()[wanted.service.number])
+                routes = _routes_of(schedule, name)
+                found.append(find_unserved(address, name, routes, list_assets(place.image_dir, wanted.sources[0])))
         return list(filter(None, found))
 
     def want(self, schedule: Schedule) -> None:
@@ -94,13 +121,13 @@ class AssetKeeper:
             for name in await in_delivery_thread(find_stores, self._root):
                 self._services[name] = _Service(AssetStore(self._root / name))
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow_schedules())
+            tasks.create_task(self._follow_schedules(tasks))
             tasks.create_task(self._keep_up())
 
-    async def _follow_schedules(self) -> None:
+    async def _follow_schedules(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             self._changed.clear()
-            before = dict(self.digests), dict(self.faults)
+            before = dict(self.digests), self.faults
             wanted = dict(_find_wanted(self._schedule))
             # Files must go with their routes, even if the next image has yet to arrive.
             outdated = [
@@ -112,7 +139,10 @@ class AssetKeeper:
                 await self._remove(name)
             unremoved = self._services.keys() & outdated
             for name in wanted.keys() - unremoved:
-                await self._apply(name, wanted[name])
+                service = self._services.get(name) or _Service(AssetStore(self._root / name))
+                self._services[name] = service
+                await self._apply(name, service, wanted[name])
+                service.collector = service.collector or tasks.create_task(self._collect(name, service))
             if (self.digests, self.faults) != before:
                 self.on_change()
             self._applied.set()
@@ -124,28 +154,84 @@ class AssetKeeper:
         service.is_applied = False
         self.digests.pop(name, None)
         async with service.lock:
+            if service.collector is not None:
+                service.collector.cancel()
+                service.collector = None
             with self._reporting(name):
                 await in_delivery_thread(service.store.remove)
                 del self._services[name]
 
-    async def _apply(self, name: str, wanted: _Wanted) -> None:
-        if name not in self._services:
-            self._services[name] = _Service(AssetStore(self._root / name))
-        service = self._services[name]
+    async def _apply(self, name: str, service: _Service, wanted: _Wanted) -> None:
         last = service.store.sources
-        sources = list(dict.fromkeys([*(last if wanted.is_draining else []), *wanted.sources]))
-        if not service.is_applied or {*sources} != {*last}:
-            service.is_applied = False
-            place = self._images.place(wanted.sandbox)
-            if place is None or not all(has_image(place.image_dir, source) for source in wanted.sources):
+        service.wanted = wanted
+        if not service.is_applied or wanted.sources != last:
+            async with service.lock:
+                service.is_applied = False
+                with self._reporting(name):
+                    await in_delivery_thread(service.store.follow, wanted.sources)
+                    service.is_applied, service.is_settled = True, False
+            if {source.image for source in last} - {source.image for source in wanted.sources} or not last:
+                service.catch_up_at = 0.0  # other nodes may have got more from a release that has ended
+        # A fault must delay no update, and nothing delays a rollback.
+        if not service.is_applied or all(source.fate != "replaced" for source in wanted.sources):
+            self.digests[name] = sources_digest(wanted.sources)
+        service.changed.set()
+
+    async def _collect(self, name: str, service: _Service) -> None:
+        """Request the assets of a service's releases while they are ready, until cancelled."""
+        collections: dict[tuple[str, str, int], _Collection] = {}
+        backoff_s = _RETRY_S / 4
+        while True:
+            service.changed.clear()
+            sources = service.store.sources
+            routes = routes_digest(_routes_of(self._schedule, name))
+            keys = {source: (source.entry, source.image, routes) for source in sources}
+            collections = {key: collections[key] for key in collections.keys() & keys.values()}
+            fault = None
+            for source in sorted(sources, key=lambda source: source.fate == "stays"):
+                try:
+                    if keys[source] not in collections and (paths := await self._list(service, source)) is not None:
+                        collections[keys[source]] = _Collection(deque(paths))
+                    if keys[source] in collections:
+                        await self._request_all(name, service, source, collections[keys[source]])
+                except _FAILURES as error:
+                    fault = _describe(name, error)
+                if source.fate == "replaced" and sources is service.store.sources:
+                    self.digests[name] = sources_digest(sources)
+                    self.on_change()
+            if fault != service.collector_fault:
+                service.collector_fault = fault
+                self.on_change()
+            is_done = all(key in collections and not collections[key].paths for key in keys.values())
+            await wait_at_most(service.changed, None if is_done else backoff_s)
+            backoff_s = _RETRY_S / 4 if service.changed.is_set() else min(2 * backoff_s, _BACKOFF_MAX_S)
+
+    async def _list(self, service: _Service, source: AssetSource) -> list[str] | None:
+        """Return the paths that a release's image suggests, or None until the image has arrived."""
+        place = service.wanted and self._images.place(service.wanted.service.sandbox)
+        if place is None or not has_image(place.image_dir, source):
+            return None
+        return await in_delivery_thread(list_assets, place.image_dir, source)
+
+    async def _request_all(self, name: str, service: _Service, source: AssetSource, collection: _Collection) -> None:
+        """Stop early if the release does not respond, or if the releases change."""
+        sources, virtual_ips = service.store.sources, None
+        while collection.paths and service.wanted and (number := _ready_number(service.wanted.service, source.entry)):
+            virtual_ips = virtual_ips or self._virtual_ips()
+            path = collection.paths[0]
+            response = await asyncio.get_running_loop().run_in_executor(
+                _REQUEST_THREADS, request_asset, str(virtual_ips[number]), name, _routes_of(self._schedule, name), path
+            )
+            if response.is_temporary:
+                collection.paths.rotate(-1)
                 return
             async with service.lock:
-                with self._reporting(name):
-                    await in_delivery_thread(service.store.apply, sources, place.image_dir)
-                    service.is_applied, service.is_settled = True, False
-            if {*sources}.isdisjoint(last):  # it has missed an update
-                service.catch_up_at = 0.0
-        self.digests[name] = sources_digest(wanted.sources)  # also after a fault, which must delay no rollback
+                if not service.is_applied or service.store.sources is not sources or source not in sources:
+                    return
+                if response.content is not None and len(response.content) <= collection.room:
+                    await in_delivery_thread(service.store.collect, source, path, response.content)
+                    collection.room -= len(response.content)
+                collection.paths.popleft()
 
     async def _keep_up(self) -> None:
         while True:
@@ -181,7 +267,7 @@ class AssetKeeper:
 
         async def request(path: str = "") -> bytes:
             query = _Query(name, scope, path)
-            return await self._client.request(peer, "POST", "assets", msgspec.json.encode(query))
+            return await self._client.request(peer, "POST", _PEER_PATH, msgspec.json.encode(query))
 
         offered = msgspec.json.decode(await request(), type=dict[str, StoredAsset])
         for path in await in_delivery_thread(service.store.find_missing, offered):
@@ -207,11 +293,28 @@ class AssetKeeper:
     def _reporting(self, name: str) -> Iterator[None]:
         try:
             yield
-        except (OSError, ManorError, ValueError) as error:
-            text = f"{name}: cannot keep its assets: {getattr(error, 'strerror', None) or error}"
-            self.faults[name] = IngressFault(text, roles=[name.partition("/")[0]])
+        except _FAILURES as error:
+            self._store_faults[name] = _describe(name, error)
         else:
-            self.faults.pop(name, None)
+            self._store_faults.pop(name, None)
+
+
+def _describe(name: str, error: Exception) -> IngressFault:
+    text = f"{name}: cannot keep its assets: {getattr(error, 'strerror', None) or error}"
+    return IngressFault(text, roles=[name.partition("/")[0]])
+
+
+def _ready_number(service: ServicePart, entry: str) -> int | None:
+    """Return the number of a virtual IP that leads only to ready instances of an entry, if it has any."""
+    backends = service.backends.values()
+    if {name for backend in backends for name in (*backend.entries, *backend.draining)} == {entry}:
+        return service.number if any(backend.ready for backend in backends) else None
+    return next((ip.number for ip in service.release_ips if ip.entry == entry and ip.addresses), None)
+
+
+def _routes_of(schedule: Schedule, service: str) -> list[ingress.Route]:
+    """Return the routes of a service's whole role, since those of another service may take some of its paths."""
+    return [route for route in schedule.routes if route.role == service.partition("/")[0]]
 
 
 def _find_wanted(schedule: Schedule) -> Iterator[tuple[str, _Wanted]]:
@@ -219,5 +322,4 @@ def _find_wanted(schedule: Schedule) -> Iterator[tuple[str, _Wanted]]:
         for daemon, sources in part.asset_sources.items():
             name = f"{role}/{daemon}"
             if sources and (service := schedule.network.services.get(name)) is not None:
-                is_draining = any(backend.draining for backend in service.backends.values())
-                yield name, _Wanted(service.sandbox, sources, is_draining)
+                yield name, _Wanted(service, sources)

@@ -52,7 +52,7 @@ class ImageService:
         store.make_room = self._collector.make_room
         self._rsync = RsyncDaemon(node, store, options)
         files = RequestFiles(options.settings.ingress.plan_path(options.storage_dir))
-        self.assets = AssetKeeper(files.assets, node, client, store)
+        self.assets = AssetKeeper(files.assets, node, client, store, self._read_virtual_ips)
 
     def read_releases_with(self, read: Callable[[], Awaitable[None]]) -> None:
         """Name what is awaited after a release is stored. It is complete, so the directory need not be quiet first."""
@@ -63,8 +63,10 @@ class ImageService:
         return *self._api.routes(way), self.assets.route, unserved
 
     def _find_unserved(self, request: Request) -> list[UnservedAsset]:
-        virtual_ips = IPv4Network(read_master(self._lithos_master).value.service_addresses)
-        return self.assets.find_unserved(request.parameters["role"], virtual_ips)
+        return self.assets.find_unserved(request.parameters["role"])
+
+    def _read_virtual_ips(self) -> IPv4Network:
+        return IPv4Network(read_master(self._lithos_master).value.service_addresses)
 
     def want(self, envelope: Envelope) -> None:
         """Adopt a new schedule."""

@@ -10,12 +10,14 @@ import hashlib
 import ipaddress
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Final
 
-from manor.model.ingress.assets import CONTENT_TYPES
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.unavailable_page import UNAVAILABLE_PAGE
+from manor.verwalter.ingress import asset_locations as assets
+from manor.verwalter.ingress.nginx_syntax import GZIP, jump_if, quoted
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams
@@ -25,23 +27,6 @@ FILE_PREFIX: Final = "location-"
 _DOT_SEGMENT: Final = r"^[^?]*(?:[/\x5c]|%2f|%5c)(?:\.|%2e){1,2}(?:[/\x5c;?#]|%2f|%5c|%3b|$)"
 _SEPARATOR: Final = r"(?:[/\x5c]|;[^/\x5c]*+)++"  # what some server takes for one `/`
 _SEGMENT_END: Final = r"(?:[/\x5c;\x00-\x20\x85\xa0]|$)"
-# nginx adds text/html. Event streams and gRPC are left out, and so are formats that are compressed already.
-_GZIP: Final = (
-    "gzip on; gzip_vary on; gzip_proxied any; gzip_min_length 1024; gzip_comp_level 4; gzip_types "
-    "text/plain text/css text/csv text/javascript text/markdown text/xml image/svg+xml font/otf font/ttf "
-    "application/javascript application/x-javascript application/wasm application/json application/ld+json "
-    "application/manifest+json application/problem+json application/vnd.api+json application/xml "
-    "application/atom+xml application/rss+xml application/xhtml+xml;"
-)
-# The release's own headers are unknown. Without a validator, no cache takes a later file of this name for the same.
-_SEND_ASSET: Final = (
-    "types { " + " ".join(f"{name} {suffixes};" for name, suffixes in CONTENT_TYPES.items()) + " } "
-    'sendfile on; etag off; if_modified_since off; add_header Last-Modified "";'
-)
-_ASSET_HEADERS: Final = {"Cache-Control": "max-age=300", "X-Content-Type-Options": "nosniff"}
-# Unlike a rewrite, a jump through `error_page` leaves the request as it is.
-_TO_ASSET: Final = 418
-_TO_BOTH: Final = 419
 # This is not logged, since a release must not be rolled back for the errors of its new password.
 _REFUSE_PLAIN_HTTP: Final = (
     "if ($known_scheme = http) { access_log off; add_header Retry-After 60 always; "
@@ -57,6 +42,7 @@ def http_variables() -> Iterator[str]:
     """Yield what the locations need in the `http` block."""
     yield 'geo $dollar { default "$"; }'  # nginx has no escape for it
     yield 'map $is_once $unless_get { default /.; "" ""; }'  # after a file's name, this makes it name none
+    yield from assets.asset_variables()
     yield r'map "$host $http_host" $names_two_hosts { "~*^(\S+) (\1\.?(:[0-9]*)?)?$" 0; default 1; }'
 
 
@@ -75,8 +61,10 @@ def domain_locations(
     if any(route.is_protected and route.role == routes[0].role for route in plan.routes):
         blocks.append("if ($names_two_hosts) { return 400; }")  # the request line chooses the server, not `Host`
     if is_guarded:
-        blocks.append(f"if ($request_uri ~* {_quoted(_DOT_SEGMENT)}) {{ return 400; }}")
-    for index, route in enumerate(sorted(routes, key=_specificity, reverse=True)):
+        blocks.append(f"if ($request_uri ~* {quoted(_DOT_SEGMENT)}) {{ return 400; }}")
+    for index, route in enumerate(
+        sorted(routes, key=lambda route: (route.options or RouteOptions()).specificity, reverse=True)
+    ):
         options = route.options or RouteOptions()
         destination, log = _destination(route, options, upstreams), upstreams.log(route.service)
         maintenance = plan.maintenance.get(route.role)
@@ -89,61 +77,57 @@ def domain_locations(
         errors = f"error_page 502 = @refused{index}; error_page 504 = @silent{index};"
         limits = _limits(options, is_tls=route.scheme == "https")
         shared = " ".join([*_access(options), *limits, *_response_headers(options)])
-        proxied = " ".join([shared, _GZIP if options.compress else "", errors])
+        proxied = " ".join([shared, GZIP if options.compress else "", errors])
         checks = list(_path_checks(options, is_guarded=is_guarded))
         if options.basic_auth and (route.domain in plan.awaited_certificates or route.domain in plan.certificates):
             checks.append(_REFUSE_PLAIN_HTTP)
         if files and options.redirect is None and not is_in_maintenance:
             checks.append("recursive_error_pages on;")
-            if route.service in plan.asset_services:
-                checks += _find_asset(route, options, files, f"@asset{index}")
-                blocks.append(f"location @asset{index} {{ {log} {shared} {_send_asset(route, options, files)} }}")
+            if route.service in plan.asset_paths:
+                asset_route = _asset_route(plan, route, index, upstreams, shared, proxied, destination)
+                checks += assets.divert_assets(asset_route)
+                blocks += assets.asset_locations(asset_route, files)
             if plan.release_addresses.get(route.service) and not route.sticky:
-                checks.append(_jump_if_found(files.overlap_of(route.service), _TO_BOTH, f"@both{index}"))
+                checks.append(jump_if(f'-f "{files.overlap_of(route.service)}$unless_get"', 419, f"@both{index}"))
                 to_both = upstreams.forward_to_both(route.service, route.target, *_forwarding(route, options))
                 blocks.append(f"location @both{index} {{ {proxied} {to_both} }}")
         blocks.append(f"location {_selector(options)} {{ {' '.join(checks)} {proxied} {destination} }}")
         blocks.append(_unavailable(f"@refused{index}", 502, log))
         blocks.append(_unavailable(f"@silent{index}", 504, log))
+    if any(route.service in plan.asset_paths for route in routes):
+        blocks.append(assets.PROBED)
     if all(route.options and route.options.shown_path for route in routes):
         blocks.append(f"location / {{ {upstreams.log(routes[0].service)} return 404; }}")
     return "\n".join(blocks)
 
 
-def _jump_if_found(file: object, status: int, location: str) -> str:
-    """Return what hands a GET over to a named location if a file exists. That has to repeat the access checks."""
-    return f'error_page {status} = {location}; if (-f "{file}$unless_get") {{ return {status}; }}'
-
-
-def _find_asset(route: Route, options: RouteOptions, files: RequestFiles, location: str) -> Iterator[str]:
-    """Yield the lookup of the decoded and normalised path, which has chosen the route, as the service would get it."""
-    if options.strip_path:
-        pattern = f"^{re.escape(options.path.rstrip('/'))}(?<stripped_path>/.*|)"
-        yield f"if ($uri !~ {_quoted(pattern)}) {{ return 404; }}"
-    yield _jump_if_found(f"{files.assets / route.service}{_asset_path(options)}", _TO_ASSET, location)
-
-
-def _send_asset(route: Route, options: RouteOptions, files: RequestFiles) -> str:
-    own = {name.lower() for name in options.headers}
-    headers = (f"add_header {name} {value};" for name, value in _ASSET_HEADERS.items() if name.lower() not in own)
-    found = f'root "{files.assets / route.service}"; try_files {_asset_path(options)} =404;'
-    return " ".join([_SEND_ASSET, _GZIP, *headers, found])
-
-
-def _asset_path(options: RouteOptions) -> str:
-    return "$stripped_path" if options.strip_path else "$uri"
+def _asset_route(
+    plan: IngressPlan, route: Route, number: int, upstreams: Upstreams, shared: str, proxied: str, destination: str
+) -> assets.AssetRoute:
+    options = route.options or RouteOptions()
+    headers, uri, tls_domain = _forwarding(route, options)
+    to_address = partial(upstreams.forward_to_address, route.service, route.target, tls_domain=tls_domain)
+    probe = partial(to_address, headers=headers | assets.PROBE_HEADERS, uri=uri or "$request_uri")
+    releases = plan.release_addresses.get(route.service, ())
+    return assets.AssetRoute(
+        number=number,
+        service=route.service,
+        options=options,
+        url_path=plan.asset_paths[route.service],
+        log=upstreams.log(route.service),
+        shared=shared,
+        proxied=proxied,
+        to_service=destination,
+        probe_of_service=probe(plan.addresses[route.service]),
+        to_releases=[to_address(address, headers=headers, uri=uri) for address in releases],
+        probes_of_releases=list(map(probe, releases)),
+    )
 
 
 def _unavailable(name: str, status: int, log: str) -> str:
     """Return the location that handles nginx's own errors: 503 if no instance accepted the connection."""
     page = f'types {{ }} default_type text/html; add_header Retry-After 5 always; return 503 "{UNAVAILABLE_PAGE}";'
     return f'location {name} {{ {log} if ($upstream_connect_time ~ "[0-9]$") {{ return {status}; }} {page} }}'
-
-
-def _specificity(route: Route) -> tuple[int, bool, bool, bool]:
-    options = route.options or RouteOptions()
-    path = options.path.rstrip("/") if options.match == "segments" else options.path
-    return len(path), options.match == "exact", options.is_protected, options.match == "segments"
 
 
 def _selector(options: RouteOptions) -> str:
@@ -154,10 +138,10 @@ def _selector(options: RouteOptions) -> str:
     if not options.shown_path:
         return "/"
     if not options.is_protected:
-        return f"~ {_quoted(_path_pattern(options, '$'))}"
+        return f"~ {quoted(_path_pattern(options, '$'))}"
     path = options.path if options.match == "prefix" else options.path.rstrip("/")
     end = {"segments": _SEGMENT_END, "prefix": "", "exact": f"(?:{_SEPARATOR})?$"}[options.match]
-    return f"~* {_quoted('^' + re.escape(path).replace('/', _SEPARATOR) + end)}"
+    return f"~* {quoted('^' + re.escape(path).replace('/', _SEPARATOR) + end)}"
 
 
 def _path_pattern(options: RouteOptions, end: str) -> str:
@@ -168,10 +152,10 @@ def _path_pattern(options: RouteOptions, end: str) -> str:
 
 def _path_checks(options: RouteOptions, *, is_guarded: bool) -> Iterator[str]:
     if is_guarded and options.shown_path and not options.is_protected:
-        yield f"if ($request_uri !~ {_quoted(_path_pattern(options, '[?]|$'))}) {{ return 400; }}"
+        yield f"if ($request_uri !~ {quoted(_path_pattern(options, '[?]|$'))}) {{ return 400; }}"
     if options.strip_path:
         pattern = f"^{re.escape(options.path.rstrip('/'))}(?:/|(?=[?])|$)(?<stripped_uri>.*)"
-        yield f"if ($request_uri !~ {_quoted(pattern)}) {{ return 404; }}"
+        yield f"if ($request_uri !~ {quoted(pattern)}) {{ return 404; }}"
 
 
 def _access(options: RouteOptions) -> Iterator[str]:
@@ -214,7 +198,7 @@ def _response_headers(options: RouteOptions) -> Iterator[str]:
     for name, value in headers.items():
         yield f"proxy_hide_header {name};"
         if value:
-            yield f"add_header {name} {_quoted(value).replace('$', '${dollar}')} always;"
+            yield f"add_header {name} {quoted(value).replace('$', '${dollar}')} always;"
 
 
 def _destination(route: Route, options: RouteOptions, upstreams: Upstreams) -> str:
@@ -230,10 +214,6 @@ def _forwarding(route: Route, options: RouteOptions) -> tuple[dict[str, str], st
     """Return the `headers`, `uri` and `tls_domain` with which a route's requests are forwarded."""
     headers = {"Authorization": '""'} if options.basic_auth and not options.forward_credentials else {}
     if options.strip_path:
-        headers["X-Forwarded-Prefix"] = _quoted(options.path.rstrip("/"))
+        headers["X-Forwarded-Prefix"] = quoted(options.path.rstrip("/"))
     uri = "/$stripped_uri" if options.strip_path else ""
     return headers, uri, (route.domain or "*") if route.scheme == "https" else None
-
-
-def _quoted(text: str) -> str:
-    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'

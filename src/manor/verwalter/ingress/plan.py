@@ -12,6 +12,7 @@ from manor.model.ingress.routes import Route
 from manor.model.ingress.status import certificates_digest, chain_checksum, page_checksum
 
 _Address = Annotated[str, msgspec.Meta(pattern=r"\A[0-9.]+\Z")]
+_UrlPath = Annotated[str, msgspec.Meta(pattern=r"\A(/[^\x00-\x1f]*)?\Z")]
 
 
 class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -21,7 +22,7 @@ class IngressPlan(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[str, _Address] = {}
     instance_addresses: dict[str, list[_Address]] = {}  # service -> the virtual IPs of its instances, if it is sticky
     release_addresses: dict[str, list[_Address]] = {}  # service -> those of its two releases, during an update
-    asset_services: list[str] = []
+    asset_paths: dict[str, _UrlPath] = {}  # service -> the URL path of its assets, without a final slash
     certificates: dict[str, str] = {}
     awaited_certificates: list[str] = []  # the domains that have none, but for which one can be ordered
     maintenance: dict[str, Maintenance] = {}  # by role

@@ -16,6 +16,7 @@ import msgspec
 from manor.kernel.files import write_whole
 from manor.kernel.timed_wait import wait_at_most
 from manor.lithos import process_config as lithos
+from manor.model.ingress.assets import parse_assets
 from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies
 from manor.model.ingress.routes import sandbox_problem
 from manor.model.ingress.status import (
@@ -55,7 +56,9 @@ class CertificateSource(Protocol):
 
 class AssetKeeping(Protocol):
     digests: dict[str, int]
-    faults: dict[str, IngressFault]
+
+    @property
+    def faults(self) -> dict[str, IngressFault]: ...
 
 
 def version_label(schedule: Schedule, role: str, service: lithos.Service) -> str:
@@ -88,7 +91,7 @@ def _serves(status: IngressStatus, plan: IngressPlan) -> bool:
         has_applied(status, plan.routes)
         and status.in_maintenance in (None, sorted(plan.services_in_maintenance))
         and status.pages in (None, plan.page_checksums)
-        and status.asset_services in (None, plan.asset_services)
+        and status.asset_services in (None, sorted(plan.asset_paths))
         and status.certificates in (None, plan.certificates_digest)
     )
 
@@ -168,7 +171,7 @@ class IngressPublisher:
             # The report's digests include the refused routes, which a client cannot leave out.
             scheduled = self._with_certificates(IngressPlan(routes=list(schedule.routes)))
             is_settled, serving = await asyncio.to_thread(self._publish, self._with_certificates(plan))
-        except (OSError, lithos.ConfigError, msgspec.MsgspecError) as error:
+        except (OSError, ValueError, lithos.ConfigError, msgspec.MsgspecError) as error:
             return IngressStatus(routes=digest, faults=[IngressFault(str(error).splitlines()[0])])
         return msgspec.structs.replace(
             serving,
@@ -224,8 +227,13 @@ class IngressPublisher:
             else:
                 port = None if route.domain else route.ports[0]
                 problems.append(IngressFault(f"{route.service}: {problem}", port, route.domain, [route.role]))
-        with_assets = (f"{role}/{daemon}" for role, part in schedule.roles.items() for daemon in part.asset_sources)
-        return msgspec.structs.replace(plan, proxies=_read_proxies(), asset_services=sorted(with_assets)), problems
+        asset_paths = {
+            f"{role}/{daemon}": parse_assets(source.setting)[1]
+            for role, part in schedule.roles.items()
+            for daemon, sources in part.asset_sources.items()
+            for source in sources
+        }
+        return msgspec.structs.replace(plan, proxies=_read_proxies(), asset_paths=asset_paths), problems
 
     def _with_certificates(self, plan: IngressPlan) -> IngressPlan:
         if (source := self.certificates) is None:

@@ -14,7 +14,7 @@ class RequestFiles(NamedTuple):
 
     @property
     def assets(self) -> Path:
-        """Has a directory for each service, whose files the ingress serves itself. See `asset_store.py`."""
+        """Has a directory for each service, with the files to send if the service lacks them. See `asset_store.py`."""
         return self.plan_dir / "assets"
 
     @property

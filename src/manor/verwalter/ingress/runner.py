@@ -149,7 +149,7 @@ def main() -> int:
                     failures.keep_only(plan.addresses)
                     if not nginx.is_reloading:
                         pages = plan.page_checksums
-                        asset_services = plan.asset_services
+                        asset_services = sorted(plan.asset_paths)
                 except (OSError, msgspec.MsgspecError) as error:
                     problems = [IngressFault(f"cannot apply {plan_file}: {error}")]
                 applied = found.st_ino, found.st_mtime_ns

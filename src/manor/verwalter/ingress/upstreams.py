@@ -8,6 +8,7 @@ from typing import Final
 
 from manor.model.ingress.failures import Cause
 from manor.model.ingress.sticky_cookie import StickyCookie
+from manor.verwalter.ingress.nginx_syntax import QUIET
 from manor.verwalter.ingress.sticky import cookie_variables, instance_servers
 from manor.verwalter.ingress.tls_hops import TlsHops
 
@@ -16,7 +17,6 @@ RETRY_WITHIN_S: Final = 10
 # Reused connections end well within the drain delay. A server may close one at any moment, without notice. So they
 # carry only the requests that nginx can then repeat: those that change nothing and have no body.
 _KEEPALIVE: Final = "keepalive 64; keepalive_time 2s; keepalive_timeout 1s;"
-_QUIET: Final = "error_log stderr crit;"  # or each refusal of a free virtual IP would be logged
 # nginx verifies no certificate.
 _TLS: Final = " ".join(
     f"{module}_{directive};"
@@ -107,6 +107,7 @@ class Upstreams:
         self._upstreams: dict[tuple[str, int, str | None], str] = {}
         self._sticky_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._both_upstreams: dict[tuple[str, int, str | None], str] = {}
+        self._address_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._cookies: dict[tuple[str, StickyCookie], str] = {}  # the prefixes of their variables
         self._log_formats: dict[str, str] = {}
 
@@ -137,7 +138,7 @@ class Upstreams:
             )
             name += f"${{{variable}_upstream}}"
             directives.append(f"add_header Set-Cookie ${variable}_cookie always;")
-            directives.append(_QUIET)
+            directives.append(QUIET)
         else:
             name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
         grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
@@ -152,11 +153,20 @@ class Upstreams:
         name = self._both_upstreams.setdefault((service, port, tls_domain), f"both{len(self._both_upstreams)}")
         directives = [
             *self._prepare(service, headers, tls_domain),
-            _QUIET,
+            QUIET,
             "proxy_next_upstream error timeout http_404;",
             f"proxy_pass {'https' if tls_domain else 'http'}://{name}{uri};",
         ]
         return " ".join(directives)
+
+    def forward_to_address(
+        self, service: str, port: int, address: str, *, headers: Mapping[str, str], uri: str, tls_domain: str | None
+    ) -> str:
+        """Do `forward` for a GET, to one of the service's virtual IPs."""
+        upstreams = self._address_upstreams
+        name = upstreams.setdefault((address, port, tls_domain), f"address{len(upstreams)}")
+        destination = f"proxy_pass {'https' if tls_domain else 'http'}://{name}{uri};"
+        return " ".join([*self._prepare(service, headers, tls_domain), QUIET, destination])
 
     def _prepare(self, service: str, headers: Mapping[str, str] | None, tls_domain: str | None) -> list[str]:
         return [self.log(service), _set_headers(headers) if headers else "", *([_TLS] if tls_domain else [])]
@@ -172,6 +182,8 @@ class Upstreams:
             # The service's own IP is first, for a canary's share. It is also last, because a release's may refuse.
             listed = instance_servers(addresses, port, 0) + f"server {addresses[0]}:{port} max_fails=0 backup; "
             yield f"upstream {name} {{ {listed}{_KEEPALIVE} }}"
+        for (address, port, tls_domain), name in self._address_upstreams.items():
+            yield f"upstream {name} {{ {servers(self._via_hop(address, port, tls_domain), port)}{_KEEPALIVE} }}"
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from manor.model.ingress.assets import AssetSource, parse_assets, protection_digest, sources_digest
 from manor.model.role_state import Slot
 from manor.model.rules.handover import routes_in_slot
@@ -26,7 +28,7 @@ def asset_sources(role: RoleRound) -> dict[str, list[AssetSource]]:
 
 
 def find_nodes_without_assets(role: RoleRound) -> set[str]:
-    """Return the nodes whose ingress could still lack a file of one release while the other serves."""
+    """Return the nodes that have yet to keep the files of the release that is replaced."""
     sources = asset_sources(role).items()
     digests = {f"{role.name}/{daemon}": sources_digest(found) for daemon, found in sources if len(found) > 1}
     return {
@@ -38,14 +40,15 @@ def find_nodes_without_assets(role: RoleRound) -> set[str]:
 
 
 def _sources_of(role: RoleRound, daemon: str) -> Iterator[AssetSource]:
-    """Yield the daemon's source in each slot. The release that adds the setting thereby protects the one before it."""
-    update = role.state.update
-    added = None if update is None or update.rollback else _setting_in(role, update.target, daemon)
-    for slot in sorted(role.state.slots):
-        setup = role.state.slots[slot].daemons.get(daemon)
-        setting = _setting_in(role, slot, daemon) or added
+    """Yield the daemon's source in each slot whose own release has the setting."""
+    for name, slot in sorted(role.state.slots.items()):
+        setup, setting = slot.daemons.get(daemon), _setting_in(role, name, daemon)
         if setup is not None and setting is not None:
-            yield AssetSource(setup.image, setting, _protection_in(role, role.state.slots[slot]))
+            source = AssetSource(setup.image, setting, _protection_in(role, slot), role.entry(daemon, name))
+            update = role.state.update
+            if update is not None and name == update.shrinking and not role.is_unchanged(daemon):
+                source = replace(source, fate="withdrawn" if update.backward or update.rollback else "replaced")
+            yield source
 
 
 def _protection_in(role: RoleRound, slot: Slot) -> int:
