@@ -17,6 +17,7 @@ from manor.verwalter.ingress.locations import domain_locations, http_variables
 from manor.verwalter.ingress.plan import IngressPlan
 from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.tls_hops import TlsHops
+from manor.verwalter.ingress.upload_socket import SOCKET_FILE
 from manor.verwalter.ingress.upstreams import RETRY_WITHIN_S, Upstreams, servers
 
 PLAN_FILE: Final = "plan.json"
@@ -134,7 +135,7 @@ def render(
     Paths are relative to nginx's prefix, except those of Unix sockets, for which nginx does not do that.
     """
     hops = TlsHops(prefix)
-    http = "\n".join(_http(plan, available, certificate_files, hops, files))
+    http = "\n".join(_http(plan, available, certificate_files, hops, prefix / SOCKET_FILE, files))
     streams = "\n".join([*_streams(plan, available), *hops.definitions()])
     text = f"{_MAIN}http {{\n{_HTTP}{http}\n}}\n"
     return f"load_module {STREAM_MODULE};\n{text}stream {{\n{streams}\n}}\n" if streams else text
@@ -145,6 +146,7 @@ def _http(
     available: Collection[Listener],
     certificate_files: Mapping[str, str],
     hops: TlsHops,
+    upload_socket: Path,
     files: RequestFiles | None,
 ) -> Iterator[str]:
     routes = [route for route in plan.routes if route.is_http]
@@ -164,7 +166,7 @@ def _http(
     by_domain: dict[str | None, list[Route]] = {}
     for route in routes:
         by_domain.setdefault(route.domain, []).append(route)
-    upstreams = Upstreams(plan.addresses, plan.instance_addresses, hops, plan.release_addresses)
+    upstreams = Upstreams(plan.addresses, plan.instance_addresses, hops, plan.release_addresses, upload_socket)
     bodies = {domain: domain_locations(plan, shared, upstreams, files) for domain, shared in by_domain.items()}
     yield client_directives(plan.proxies)
     yield from upstreams.definitions()

@@ -64,6 +64,7 @@ from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.ingress.schemes import SchemeDetector
 from manor.verwalter.ingress.stored_plan import decode_plan
 from manor.verwalter.ingress.tls_hops import SOCKET_PREFIX
+from manor.verwalter.ingress.upload_socket import offer_relay
 
 NGINX: Final = Path("/usr/sbin/nginx")
 POLL_INTERVAL_S: Final = 0.25
@@ -104,6 +105,7 @@ def main() -> int:
     pipe = os.open(directory / "requests", os.O_RDWR)
     if sys.argv[3:] and not _replace_runner(int(sys.argv[3]), directory):
         return 0
+    offer_relay(directory)
     versions = dict[str, str]()
     labels = VersionLabels()
     with contextlib.suppress(OSError, msgspec.MsgspecError):  # reported below

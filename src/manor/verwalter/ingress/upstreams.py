@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Final
 
 from manor.model.ingress.failures import Cause
@@ -11,6 +12,7 @@ from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.verwalter.ingress.nginx_syntax import QUIET
 from manor.verwalter.ingress.sticky import cookie_variables, instance_servers
 from manor.verwalter.ingress.tls_hops import TlsHops
+from manor.verwalter.ingress.upload_socket import TARGET_HEADER
 
 TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
 RETRY_WITHIN_S: Final = 10
@@ -39,7 +41,9 @@ map $http_upgrade $upgrade_header { default $http_upgrade; ~*h2c ""; }  # that t
 map "$request_method $content_length$http_transfer_encoding" $is_once {
     default 1; "GET " ""; "GET 0" ""; "HEAD " ""; "HEAD 0" "";
 }
-map $upgrade_header$is_once $connection_header { default upgrade; "" ""; 1 close; }
+map $upgrade_header $connection_header { default upgrade; "" ""; }  # `close` would make a refusal reset its upload
+map $content_length$http_transfer_encoding $is_upload { "~*^([0-9]{5}|chunked)" 1; }  # a smaller body is one write
+map "" $upload_target { default ""; }
 map $http_host $host_header { default $http_host; "" $host; }
 map $content_type $is_grpc { "~^application/grpc($|[+;])" $http2; }
 map "$request_method $client_scheme://$host$request_uri" $logged_request { "~^([^?#;]{0,600})" $1; }
@@ -47,10 +51,11 @@ map $args $short_query { "~^([^ ]{0,64})" $1; }  # tells repeats apart, and is n
 map $status $failed_query { 500 $short_query; 501 $short_query; 502 $short_query; 503 $short_query; 504 $short_query; }
 map $http_user_agent $logged_agent { "~^(.{0,200})" $1; }
 """
-# Without a header from the last server that it tried, the status is nginx's own. A pause's relay names its cause.
+# Without a header from the last server that it tried, the status is nginx's own. A relay names its cause.
 _FAILURE: Final = f"""
 map "$status $upstream_http_manor_pause $upstream_header_time" $cause {{
     "~^502 .*-$" :{Cause.CLOSED}; "~^503 .*-$" :{Cause.REFUSED}; "~^504 .*-$" :{Cause.TIMEOUT};
+    "~^503 {Cause.REFUSED} " :{Cause.REFUSED};
     "~^503 {Cause.PAUSE_EXPIRED} " :{Cause.PAUSE_EXPIRED}; "~^503 {Cause.PAUSE_FULL} " :{Cause.PAUSE_FULL};
 }}
 map $status $failure {{ 502 $cause; 503 $cause; 504 $cause; }}
@@ -81,7 +86,7 @@ def _set_headers(extra: Mapping[str, str]) -> str:
         f"{module}_set_header {name} {value};" for module in ("proxy", "grpc") for name, value in headers.items()
     ]
     upgrade = "proxy_set_header Upgrade $upgrade_header; proxy_set_header Connection $connection_header;"
-    return "\n".join([*directives, upgrade])
+    return "\n".join([f"proxy_set_header {TARGET_HEADER} $upload_target;", *directives, upgrade])
 
 
 def _upstream(name: str, listed: str) -> Iterator[str]:
@@ -99,7 +104,10 @@ class Upstreams:
         instance_addresses: Mapping[str, Sequence[str]] = {},
         hops: TlsHops | None = None,
         release_addresses: Mapping[str, Sequence[str]] = {},
+        upload_socket: Path | None = None,
     ) -> None:
+        self._upload_socket = upload_socket
+        self._upload_upstreams: dict[tuple[str, int], str] = {}
         self._release_addresses = release_addresses
         self._hops = hops
         self._addresses = addresses
@@ -143,6 +151,11 @@ class Upstreams:
             name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
         grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
         directives.append(f"if ($is_once) {{ proxy_pass {http}://{name}-once{uri}; }}")
+        # The relay cannot read TLS, and its address would not tell which instance a sticky session has got.
+        if self._upload_socket and not tls_domain and not sticky:
+            relayed = self._upload_upstreams.setdefault((service, port), f"upload{len(self._upload_upstreams)}")
+            target = f'set $upload_target "{self._addresses[service]}:{port} {TRIES}";'
+            directives.append(f"if ($is_upload) {{ {target} proxy_pass http://{relayed}{uri}; }}")
         directives.append(f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }}")
         return " ".join([*directives, f"proxy_pass {http}://{name}{uri};"])
 
@@ -184,6 +197,9 @@ class Upstreams:
             yield f"upstream {name} {{ {listed}{_KEEPALIVE} }}"
         for (address, port, tls_domain), name in self._address_upstreams.items():
             yield f"upstream {name} {{ {servers(self._via_hop(address, port, tls_domain), port)}{_KEEPALIVE} }}"
+        for (service, port), name in self._upload_upstreams.items():
+            direct = servers(self._addresses[service], port, is_backup=True)
+            yield f"upstream {name} {{ server unix:{self._upload_socket} max_fails=0; {direct}}}"
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"

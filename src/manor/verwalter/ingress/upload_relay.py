@@ -1,0 +1,131 @@
+"""Relay large request bodies from nginx to a service, so that a response to an unread body is not lost.
+
+A server that refuses an upload may close its connection at once. The next write then fails, and nginx reports 502
+without reading the response that has arrived. This relay discards the rest of the body, and passes that response on.
+
+The runner holds the socket, and starts a relay when a connection waits. A relay exits once it is idle, so it outlives
+its runner for as long as its uploads take. Without the socket, nginx connects to the service itself.
+
+Usage: python -m manor.verwalter.ingress.upload_relay LISTENING_FD
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import select
+import socket
+import sys
+import time
+from typing import Final
+
+from manor.model.ingress.failures import Cause
+from manor.unavailable_page import UNAVAILABLE_PAGE
+from manor.verwalter.ingress.upload_socket import TARGET_HEADER
+
+_IDLE_S: Final = 60.0
+_CONNECT_WITHIN_S: Final = 1.0
+_CHUNK_BYTES: Final = 2**18
+_START: Final = re.compile(rf"([^\n]*\n){TARGET_HEADER}: ([0-9.]+):([0-9]+) ([0-9]+)\r\n".encode())
+_UNAVAILABLE: Final = (
+    f"HTTP/1.1 503 Unavailable\r\nContent-Type: text/html\r\nRetry-After: 5\r\nManor-Pause: {Cause.REFUSED}\r\n"
+    f"Content-Length: {len(UNAVAILABLE_PAGE)}\r\n\r\n{UNAVAILABLE_PAGE}"
+).encode()
+
+
+async def _serve(listener: socket.socket) -> None:
+    loop, runner = asyncio.get_running_loop(), os.getppid()
+    uploads: set[asyncio.Task[None]] = set()
+
+    def accept() -> None:
+        nonlocal used_at
+        with contextlib.suppress(OSError):  # the connection may be gone already
+            upload = loop.create_task(_relay(listener.accept()[0]))
+            uploads.add(upload)
+            upload.add_done_callback(uploads.discard)
+            used_at = time.monotonic()
+
+    used_at = time.monotonic()
+    listener.setblocking(False)
+    loop.add_reader(listener, accept)
+    while uploads or (os.getppid() == runner and time.monotonic() - used_at < _IDLE_S):  # noqa: ASYNC110
+        await asyncio.sleep(1)
+
+
+async def _relay(nginx: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    with nginx, contextlib.suppress(OSError):
+        nginx.setblocking(False)
+        head = b""
+        while head.count(b"\n") < 2 and (part := await loop.sock_recv(nginx, _CHUNK_BYTES)):
+            head += part
+        if (start := _START.match(head)) is None:
+            return
+        service = await _connect(start[2].decode(), int(start[3]), int(start[4]))
+        if service is None:
+            await loop.sock_sendall(nginx, _UNAVAILABLE)
+            return await _discard(nginx)
+        with service:
+            response = asyncio.create_task(_send_response(service, nginx))
+            try:
+                await _send_request(start[1] + head[start.end() :], nginx, service)
+            finally:
+                response.cancel()
+                await asyncio.wait([response])
+
+
+async def _connect(address: str, port: int, tries: int) -> socket.socket | None:
+    for _ in range(tries):
+        service = socket.socket()
+        service.setblocking(False)
+        service.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        service.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(_CONNECT_WITHIN_S):
+                await asyncio.get_running_loop().sock_connect(service, (address, port))
+            return service
+        service.close()
+    return None
+
+
+async def _send_request(part: bytes, nginx: socket.socket, service: socket.socket) -> None:
+    """Return once nginx has closed its connection, which it does after the response, or when its client has left."""
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        while part:
+            sending = asyncio.create_task(loop.sock_sendall(service, part))
+            while not (await asyncio.wait([sending], timeout=1))[0]:
+                if _has_hung_up(nginx):
+                    sending.cancel()
+                    await asyncio.wait([sending])
+                    return
+            sending.result()
+            part = await loop.sock_recv(nginx, _CHUNK_BYTES)
+    await _discard(nginx)
+
+
+def _has_hung_up(connection: socket.socket) -> bool:
+    closing = select.poll()
+    closing.register(connection, select.POLLRDHUP)
+    return bool(closing.poll(0))
+
+
+async def _send_response(service: socket.socket, nginx: socket.socket) -> None:
+    loop = asyncio.get_running_loop()
+    with contextlib.suppress(OSError):
+        while part := await loop.sock_recv(service, _CHUNK_BYTES):
+            await loop.sock_sendall(nginx, part)
+            await asyncio.sleep(0)  # neither call lets others run if its socket is ready
+    with contextlib.suppress(OSError):
+        nginx.shutdown(socket.SHUT_WR)
+
+
+async def _discard(nginx: socket.socket) -> None:
+    while await asyncio.get_running_loop().sock_recv(nginx, _CHUNK_BYTES):  # noqa: ASYNC110
+        await asyncio.sleep(0)
+
+
+if __name__ == "__main__":
+    asyncio.run(_serve(socket.socket(fileno=int(sys.argv[1]))))
