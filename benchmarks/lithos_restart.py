@@ -112,6 +112,7 @@ class KeptSleeper:
 def under_lithos(directory: Path, *, like_compose: bool = False) -> Iterator[list[KeptSleeper]]:
     """One sleeper that restarts in a new container and, unless `like_compose`, one that restarts only its process."""
     names = ("new",) if like_compose else ("new", "same")
+    directory.mkdir(mode=0o700 if like_compose else 0o755, parents=True)  # as `own-ids` requires of host paths
     sleepers = {name: KeptSleeper(directory / "data" / name, seen_as=Path("/data", name)) for name in names}
     configs = {}
     for name, sleeper in sleepers.items():

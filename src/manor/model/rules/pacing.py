@@ -55,7 +55,7 @@ def keeps_layers(role: RoleRound, daemon: str) -> bool:
     return any(setup is not None and is_compose_service(role.name, daemon, setup) for setup in setups)
 
 
-def _is_restarted(role: RoleRound, daemon: str) -> bool:
+def is_restarted(role: RoleRound, daemon: str) -> bool:
     """Return whether an update replaces the daemon's instances with those of the same version."""
     slots = role.state.slots.values()
     return len(slots) == 2 and len({slot.version for slot in slots}) == 1 and not role.is_unchanged(daemon)
@@ -65,7 +65,7 @@ def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
     """Return why the daemon stops before its successor starts, or None if the two overlap."""
     if must_stop_first(role, daemon):
         return PauseCause.ONE_WRITER
-    if keeps_layers(role, daemon) and _is_restarted(role, daemon):
+    if keeps_layers(role, daemon) and is_restarted(role, daemon):
         return PauseCause.KEEPS_LAYER
     declared = role.declaration.daemons[daemon].update_order
     if declared is not None:

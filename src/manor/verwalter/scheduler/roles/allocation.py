@@ -23,7 +23,18 @@ from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node
 from manor.verwalter.scheduler.roles.first_version import needed_first
-from manor.verwalter.scheduler.roles.placement import Budget, Counts, Homes, Placed, Request, exclusion, place, place_on
+from manor.verwalter.scheduler.roles.layers import find_layers, record_vacancies
+from manor.verwalter.scheduler.roles.placement import (
+    Budget,
+    Counts,
+    Homes,
+    Layers,
+    Placed,
+    Request,
+    exclusion,
+    place,
+    place_on,
+)
 from manor.verwalter.scheduler.roles.ports import PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
 
@@ -50,7 +61,7 @@ class Allocator:
 
     def count(self, role: RoleRound) -> None:
         """Set the wanted count of each daemon. Before the first migrations, only their dependencies run."""
-        role.wanted, role.hosts = {}, {}
+        role.wanted, role.hosts, role.held_back = {}, {}, set()
         starting = role.declaration.daemons.keys() if role.state.preparing_ts is None else needed_first(role)
         for key, daemon in role.declaration.daemons.items():
             self._settle_count(role, key, daemon, starts=key in starting)
@@ -98,6 +109,7 @@ class Allocator:
                 role.wanted[key] = 0 if stopped else count if override.count is None else override.count
                 role.why[key] = by if override.count is not None else "declared"
         if stopped:
+            role.held_back.add(key)
             role.why[key] = role.waits_for or "no majority here"
         elif key in role.wanted:
             role.wanted[key] = completion.without_completed(role, key, role.wanted[key])
@@ -127,7 +139,7 @@ class Allocator:
     def _place(self, role: RoleRound, key: str, daemon: Daemon) -> Placed:
         state = role.state
         self._placed.add((role.name, key))
-        before = state.place.get(key, {})
+        before, layers = state.place.get(key, {}), find_layers(role, key)
         if not before and (dependency := _awaited_dependency(role, key)) is not None:
             role.waits_for = role.why[key] = f"{dependency}, which {key} needs"
             return Placed({})
@@ -144,7 +156,7 @@ class Allocator:
             request = self._request(role, key, daemon, pacing.counts(role, key))
             moving = {slot: role.placed(key, slot) for slot in before}
             if self._may_return_home(role, request):
-                moving = {}
+                moving, request = {}, replace(request, layers=Layers())
             placed = self._place_counted(role, key, request, moving)
             if request.in_place and len(request.wanted) == 1 and request.locations[state.slot] is None:
                 self._stop_before_moving(role, request, role.placed(key, state.slot), placed)
@@ -164,6 +176,7 @@ class Allocator:
             **({key: slots} if slots else {}),
         }
         state.place = dict(sorted(state.place.items()))
+        record_vacancies(role, key, layers)
         return placed
 
     def _may_return_home(self, role: RoleRound, request: Request) -> bool:
@@ -298,6 +311,7 @@ class Allocator:
             architectures=role.releases.architectures,
             completed=completion.completed_slots(role, key),
             preferred=preferred,
+            layers=find_layers(role, key),
             reserved=[(resident.host, resident.needs) for resident in expected if resident.daemon != key],
         )
 

@@ -49,8 +49,9 @@ from manor.verwalter.scheduler.roles.assets import asset_sources
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.failed_starts import pause_limit_s
+from manor.verwalter.scheduler.roles.layers import find_layers, list_layer_entries
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
-from manor.verwalter.scheduler.roles.placement import Placed
+from manor.verwalter.scheduler.roles.placement import Counts, Placed
 from manor.verwalter.scheduler.roles.preparation import upcoming_images
 from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
@@ -133,8 +134,9 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         part["update"] = msgspec.to_builtins(_update(role))
     elif role.waits_for:
         part["waits_for"] = role.waits_for
+    layers = {name: find_layers(role, name).counts for name in declaration.daemons if pacing.keeps_layers(role, name)}
     nodes = {
-        host: _on_node(role, host, newest) | ({"template": templates[host]} if host in templates else {})
+        host: _on_node(role, host, newest, layers) | ({"template": templates[host]} if host in templates else {})
         for host in state.hosts
         if host in role.nodes and role.nodes[host].state != "dead"
     }
@@ -357,12 +359,12 @@ def _update(role: RoleRound) -> responses.Update:
     return msgspec.structs.replace(shown, unready=update.unready, unready_entry=entry, kept_because=update.kept_because)
 
 
-def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any]) -> dict[str, Any]:
+def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any], layers: Mapping[str, Counts]) -> dict[str, Any]:
     """Return the role's variables on one node. A node in maintenance keeps its previous ones."""
     if role.is_in_maintenance(host) and isinstance(known := found_at(newest, "nodes", host, "roles", role.name), dict):
         return {name: value for name, value in known.items() if name != "template"}
-    variables: dict[str, Any] = msgspec.to_builtins(_node_part(role, host))
-    return variables
+    part = _node_part(role, host)
+    return {**msgspec.to_builtins(part), **msgspec.to_builtins(list_layer_entries(role, host, part.daemons, layers))}
 
 
 def _node_part(role: RoleRound, host: str) -> NodePart:

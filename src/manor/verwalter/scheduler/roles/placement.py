@@ -58,6 +58,14 @@ class Homes:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class Layers:
+    """The writable layers that nodes keep for a daemon, and the slots whose instances return to them."""
+
+    slots: tuple[str, ...] = ()
+    counts: Counts = field(default_factory=dict)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
     """One daemon, and how many instances of it are wanted in each slot."""
@@ -78,6 +86,7 @@ class Request:
     container_formats: Mapping[str, int] = field(default_factory=dict)  # by slot
     architectures: Mapping[str, str] = field(default_factory=dict)  # by image
     completed: Collection[str] = ()  # the slots whose instances have done their work: `place` adds none
+    layers: Layers = field(default_factory=Layers)
     preferred: Sequence[str] = ()  # the nodes that a slot's first instance tries before the others
     reserved: Sequence[tuple[str, Needs]] = ()  # room that new instances leave to daemons that can run only there
 
@@ -165,10 +174,19 @@ def place(
     def rank(host: str, tally: _Tally) -> tuple[int, int, int, int]:
         return -_worst(nodes[host]), -sum(tally.counts(host)[:1]), -total[host], -ties[host]
 
+    def has_vacancy(host: str) -> bool:
+        used = sum(result.slots.get(slot, {}).get(host, 0) for slot in request.layers.slots)
+        return used < request.layers.counts[host]
+
     def add(slot: str, missing: int, eligible: list[str]) -> None:
         def has_room(host: str) -> bool:
             return away(host, slot) is None and full(host, slot) is None
 
+        for host in sorted(request.layers.counts.keys() & eligible) if slot in request.layers.slots else ():
+            while missing and has_vacancy(host) and has_room(host) and budget.spend():
+                put(slot, host)
+                homes.add(host)
+                missing -= 1
         first = next((host for host in request.preferred if host in eligible and has_room(host)), None)
         if first is not None and not result.slots[slot] and budget.spend():
             put(slot, first)

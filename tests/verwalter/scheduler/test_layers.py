@@ -1,0 +1,135 @@
+"""Writable layers of Compose services: the processes files keep them through stops and restarts, on their nodes."""
+
+import pytest
+
+from manor.verwalter.scheduler.simulation import NewVersion
+from tests.verwalter.scheduler.simulated_cluster import after, answer_to, running, settle, simulate
+
+
+class Project:
+    """A Compose service `web` on three nodes, each of which has as many layers as its entries keep."""
+
+    def __init__(self, instances, image="site-web.1"):
+        self.play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
+        self.play._versions["site-web.broken"] = NewVersion(role="site", name="", like="", broken=True)
+        self.instances = instances
+        self.layers = {}  # (host, image) -> how many
+        self.lost = 0
+        self.most_running = 0
+        self.image = image
+        self.publish("v1", image)
+        one_round = self.play.round
+
+        def observed_round():
+            self._observe(result := one_round())
+            return result
+
+        self.play.round = observed_round
+        after(self.play, 1)
+
+    def publish(self, version, image):
+        web = {"instances": self.instances, "listen": [80], "update-order": "start-first"}
+        self.play.runtime.setdefault("site", {})[version] = {
+            "daemons": {"web": {"image": image, "config": "/config/service.yaml", "rebalance": False}},
+            "role": {"update": {"up-timeout": "20s"}, "daemons": {"web": web}},
+        }
+
+    def act(self, action, **options):
+        assert answer_to(self.play, role="site", action=action, **options)["ok"]
+        after(self.play, 3)
+
+    def _observe(self, result):
+        kept = {}
+        for host, node in result.outcome.data["nodes"].items():
+            part = node["roles"].get("site", {})
+            for name, count in part.get("kept_layers", {}).items():
+                pool = host, (part["daemons"] | part.get("stopped_daemons", {}))[name]["image"]
+                kept[pool] = max(count, kept.get(pool, 0))
+        self.lost += sum(max(0, count - kept.get(key, 0)) for key, count in self.layers.items() if key[1] == self.image)
+        self.layers = kept
+        self.most_running = max(self.most_running, len(running(self.play)))
+
+    def hosts(self):
+        return sorted(host for host, _ in running(self.play))
+
+
+COUNTS = [1, 2, 5, {"per-node": 1}]
+
+
+def moved_project(instances):
+    """Return a project whose instances are not where a new placement would put them."""
+    project = Project(instances)
+    if isinstance(instances, int):
+        host = project.hosts()[0]
+        for action in ("drain_node", "active_node"):
+            assert answer_to(project.play, role="_cluster", action=action, node=host)["ok"]
+            settle(project.play)
+            after(project.play, 0.5)
+        assert host not in project.hosts()
+    project.lost = project.most_running = 0
+    return project
+
+
+@pytest.mark.parametrize("instances", COUNTS)
+def test_a_restart_stops_each_instance_first_and_starts_it_on_its_layer(instances):
+    project = moved_project(instances)
+    before, hosts, layers = running(project.play), project.hosts(), project.layers
+    assert answer_to(project.play, role="site", action="restart", daemon="web")["ok"]
+    settle(project.play)
+    assert not before.keys() & running(project.play).keys()
+    assert (project.hosts(), project.layers, project.lost) == (hosts, layers, 0)
+    assert project.most_running == len(hosts)
+
+
+@pytest.mark.parametrize("instances", COUNTS)
+def test_a_stopped_service_keeps_its_layers_until_it_is_scaled_to_zero(instances):
+    project = moved_project(instances)
+    hosts, layers = project.hosts(), project.layers
+    project.act("scale", daemon="web", count=0)
+    assert (project.hosts(), project.layers) == ([], layers)
+    assert answer_to(project.play, role="site", action="scale", daemon="web", count="auto")["ok"]
+    settle(project.play)
+    assert (project.hosts(), project.lost) == (hosts, 0)
+    project.act("scale", daemon="web", count=0)
+    project.act("scale", daemon="web", count=0, removes=True)
+    assert project.layers == {}
+
+
+def test_layers_go_with_surplus_instances_a_changed_service_and_the_project():
+    project = Project(3)
+    project.act("scale", daemon="web", count=2)
+    assert sorted(host for host, _ in project.layers) == project.hosts() and project.lost == 1
+    project.publish("v2", "site-web.2")
+    project.act("start_update", version="v2")
+    assert project.layers == {(host, "site-web.2"): 1 for host in project.hosts()}
+    project.act("remove")
+    assert project.layers == {}
+
+
+@pytest.mark.parametrize("instances", COUNTS)
+def test_a_release_that_does_not_start_costs_no_layer(instances):
+    project = moved_project(instances)
+    layers = project.layers
+    project.publish("v2", "site-web.broken")
+    project.play.runtime["site"]["v2"]["role"]["daemons"]["web"]["update-order"] = "stop-first"
+    project.act("start_update", version="v2")
+    assert (project.layers, project.lost) == (layers, 0)
+    assert {one.image for one in running(project.play).values()} == {"site-web.1"}
+
+
+def test_an_update_that_is_reverted_half_way_returns_to_the_old_layers():
+    project = moved_project(5)
+    layers = project.layers
+    project.publish("v2", "site-web.2")
+    project.play.runtime["site"]["v2"]["role"]["update"]["steps"] = [{"share": "60%", "hold": "manual"}]
+    project.act("start_update", version="v2")
+    assert [one.image for one in running(project.play).values()].count("site-web.2") == 3
+    project.act("revert")
+    assert (project.layers, project.lost) == (layers, 0)
+
+
+def test_a_service_that_never_became_ready_keeps_its_layer_in_a_restart():
+    project = Project(1, image="site-web.broken")
+    layers = project.layers
+    project.act("restart", daemon="web")
+    assert project.layers == layers != {} and project.lost == 0
