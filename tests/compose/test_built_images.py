@@ -1,5 +1,6 @@
 """What a deployment learns from a service's built image: its VOLUMEs, the files that volumes hide, and file times."""
 
+import json
 import os
 import re
 import shutil
@@ -18,7 +19,7 @@ from manor.deployment.assemble.from_images import release_of
 from manor.deployment.assemble.shipped_notices import check_shipped_files
 from manor.deployment.assemble.start_times import base_digest
 from manor.deployment.assemble.unknown_accounts import check_accounts
-from manor.deployment.assemble.volume_notices import check_built_volumes
+from manor.deployment.assemble.volume_notices import check_built_volumes, check_spread_replicas
 from manor.deployment.file_times import image_times
 from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
@@ -26,6 +27,7 @@ from manor.deployment.options import DeployOptions
 from manor.deployment.plan.lacking_files import find_lacking_files
 from manor.deployment.release import DeployFailed
 from manor.deployment.routes import routes_of
+from manor.findings import Severity
 from manor.model.release import ReleaseSpec
 from tests.compose.test_compiler import Compiled
 from tests.compose.unbuilt_release import finished
@@ -73,7 +75,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
         (project.root / "pages" / name).write_text("rows")
     spec, changed = build(b"new", 2000)
     (notice,) = map(str, check_built_volumes(spec, changed, first.spec, [assets, kept]))
-    assert "warning: the volume `assets` hides files in /static" in notice
+    assert "the volume `assets` hides files in /static" in notice
     sources = Compiled(project.root, COMPOSE).native.sources
     assert not any(check_shipped_files(changed, sources, ReleaseSpec(), web["shipped_volumes"]))  # no database is sent
     was_shipped = ReleaseSpec.read({"daemons": {"web": {"shipped_volumes": [assets]}}})
@@ -104,6 +106,35 @@ def test_a_scheduled_job_is_refused_for_its_anonymous_volumes(project, monkeypat
     release = release_of(project.root, "shop", ProjectRole(**compiled.native.role))
     notices = map(str, check_built_volumes(compiled.project, release, ReleaseSpec(), ()))
     assert sorted(notice.split("`")[1] for notice in notices if "lost after each run" in notice) == paths
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("declared", [{}, {"/of-image": {}}], ids=["without volumes", "with one"])
+def test_each_replica_has_a_named_volume_and_the_first_keeps_that_of_a_single_instance(project, monkeypatch, declared):  # noqa: F811
+    monkeypatch.chdir(project.root)
+    write_layout(project.root / "image", [layer("app")], Cmd=["/app"], Volumes=declared)
+
+    def build(replicas):
+        (project.root / "vagga.yaml").unlink(missing_ok=True)
+        compiled = Compiled(project.root, f"services: {{web: {{image: 'oci:image', scale: {replicas}}}}}")
+        for name, text in compiled.files.items():
+            (project.root / name).write_text(text)
+        project.out("_build", "--layered", "shop-web")
+        release = finished(compiled)
+        assert not any(
+            one.severity is Severity.HAZARD for one in check_built_volumes(compiled.project, release, ReleaseSpec(), ())
+        )
+        meta = json.loads((release.root_of(release.image_name).parent / "meta.json").read_text())
+        return compiled.project, release, set(release.spec.named_volumes), meta["source_digest"]
+
+    (_, _, one, _), (_, _, two, inputs), (spec, release, three, later_inputs) = map(build, (1, 2, 3))
+    assert one <= two <= three and [len(one), len(two), len(three)] == [count * len(declared) for count in (1, 2, 3)]
+    assert (inputs == later_inputs) == (not declared)
+    spread = ReleaseSpec.read(
+        {"container_format": 4, "daemons": {"web": {}}, "role": {"daemons": {"web": {"instances": 3}}}}
+    )
+    assert len(list(check_spread_replicas(spec, release, spread, ()))) == len(declared)
+    assert not any(check_spread_replicas(spec, release, release.spec, ()))
 
 
 @pytest.mark.system

@@ -28,7 +28,7 @@ services:
   pulled: {image: 'oci:image'}
   mounted: {image: 'oci:image', volumes: ['named:/data']}
   discards: {image: 'oci:image', x-manor: {keep-image-volumes: false}}
-  built: {build: {context: ., target: last}, scale: 2}
+  built: {build: {context: ., target: last}, x-manor: {autoscale: 1-2}}
   missing: {image: 'oci:missing'}
 volumes: {named: }
 """

@@ -315,11 +315,12 @@ def test_the_build_context_is_left_out_only_if_the_image_has_it(tmp_path, docker
     [
         ("", "a", False),
         ("deploy: {mode: global}", "a", False),
-        ("scale: 2", None, False),
+        ("scale: 2", "a", False),
+        ("x-manor: {autoscale: 1-3}", None, False),
         ("x-manor: {keep-image-volumes: false}", None, True),
     ],
 )
-def test_the_volumes_of_an_image_get_names_for_one_instance_on_a_node(tmp_path, more, prefix, temporary):
+def test_the_volumes_of_an_image_get_names_unless_its_instances_vary(tmp_path, more, prefix, temporary):
     step = Compiled(tmp_path, f"services: {{a: {{image: x, {more}}}}}").containers["shop-a"].setup[-2]
     assert (step.volume_prefix, step.temporary_volumes) == (prefix, temporary)
 

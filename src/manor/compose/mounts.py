@@ -28,7 +28,7 @@ from manor.config.files import read_at_most
 from manor.delivery.attributes import Attributes
 from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.sandbox import OWN_IDS_COUNT
-from manor.vagga.steps.image_config import VolumePolicy, image_volume_name, volume_mount_points
+from manor.vagga.steps.image_config import REPLICAS_MAX, VolumePolicy, volume_mount_points
 
 SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
@@ -125,8 +125,9 @@ class Mounts:
         """The options of `!ImageConfig` that say what becomes of the VOLUMEs of the service's own process."""
         if not keeps_image_volumes(self._service):
             return {"volumes": self._anonymous, "temporary-volumes": True}
-        prefix = self._service.name if self._has_one_instance_per_node else None
-        return given({"volumes": self._anonymous, "volume-prefix": prefix})
+        policy = self._policy
+        replicas = None if self._is_single_daemon or policy.prefix is None else policy.replicas
+        return given({"volumes": self._anonymous, "volume-prefix": policy.prefix, "volume-replicas": replicas})
 
     @property
     def before_deploy_options(self) -> Data:
@@ -139,9 +140,7 @@ class Mounts:
 
     def data_volumes(self, declared: Iterable[str]) -> dict[str, DataVolume]:
         """Return the `!Volume`s that the service will have, by mount point, if its image declares these VOLUMEs."""
-        options = self.image_options
-        policy = VolumePolicy(options.get("volume-prefix"), options.get("temporary-volumes", False))
-        of_image = {path: policy.mount(path) for path in volume_mount_points([*declared, *self._anonymous])}
+        of_image = {path: self._policy.mount(path) for path in volume_mount_points([*declared, *self._anonymous])}
         mounts = {path: Tagged(mount.tag, mount.options) for path, mount in of_image.items()}
         mounts |= self.volumes | anchor_volume(self._service)
         return {
@@ -158,10 +157,15 @@ class Mounts:
         return not (service.is_command or is_scaled) and spec.replicas in (None, 0, 1)
 
     @property
-    def _has_one_instance_per_node(self) -> bool:
-        """Whether its anonymous volumes can get names. Replicas would then share them, which they do not in Docker."""
+    def _policy(self) -> VolumePolicy:
+        """What becomes of its anonymous volumes. They get names if the number of its instances on a node is known."""
         service = self._service
-        return self._is_single_daemon or (service.spec.deploy.mode == "global" and not service.is_command)
+        if not keeps_image_volumes(service):
+            return VolumePolicy(temporary=True)
+        replicas = 1 if service.spec.deploy.mode == "global" else service.spec.replicas or 1
+        if service.is_command or "autoscale" in service.extension or not 1 <= replicas <= REPLICAS_MAX:
+            return VolumePolicy()
+        return VolumePolicy(service.name, replicas=replicas)
 
     def _add(self, target: str, volume: Tagged | None) -> None:
         if volume is not None:
@@ -191,8 +195,9 @@ class Mounts:
         if not given(options):
             self._anonymous.append(posixpath.normpath(mount.target))
             return None
-        if self._has_one_instance_per_node and keeps_image_volumes(service):
-            options |= {"name": image_volume_name(service.name, posixpath.normpath(mount.target)), "adopts": True}
+        if self._policy.prefix is not None:
+            named = self._policy.mount(posixpath.normpath(mount.target)).options
+            options |= {key: value for key, value in named.items() if key != "owned"}
         return Tagged("Volume", given(options | {"owned": True}))
 
     def _uncovers_build_output(self, mount: Mount) -> bool:

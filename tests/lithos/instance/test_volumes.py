@@ -111,6 +111,26 @@ def test_a_named_volume_takes_over_the_anonymous_copy_in_use_which_a_rollback_st
     assert (anonymous / "web-a.0/%2Fdata/file").read_text() == "from-a\n"
 
 
+def test_each_replica_takes_over_its_own_volume_and_hands_it_on(machine):
+    volumes = machine.root / "volumes/shop"
+    for index in (0, 1):
+        (volumes / f".anonymous/web-b.{index}/%2Fdata").mkdir(parents=True)
+        (volumes / f".anonymous/web-b.{index}/%2Fdata/file").write_text(f"old.{index}\n")
+    options = "volumes: {/data: !Volume {name: first, replica-names: [second], adopts: true}}"
+    machine.image("shop/first", {"web": config("echo $LITHOS_NAME >> /data/file; exec sleep 1000", options)})
+
+    def have(*writers):
+        found = [(volumes / name / "file").read_text().split() for name in ("first", "second")]
+        return found == [[f"{writer}.{index}" for writer in writers] for index in (0, 1)]
+
+    entry = {"image": "first", "config": "/config/web.yaml", "instances": 2}
+    machine.processes({"web-a": entry})
+    machine.start()
+    wait_until(lambda: have("old", "shop/web-a"), machine.describe, tolerate=FileNotFoundError)
+    assert machine.switch({"web-b": entry}).returncode == 0
+    wait_until(lambda: have("old", "shop/web-a", "shop/web-b"), machine.describe)
+
+
 @pytest.mark.parametrize(
     ("history", "adopted"),
     [(("b", "b.log", "a", "a.log"), "a"), (("b", "a", "a.log", "b.log"), "b")],

@@ -23,7 +23,12 @@ from manor.deployment.assemble.preflight import COMPOSE_KEYS, check_declaration,
 from manor.deployment.assemble.sandbox_check import sandbox_refusal
 from manor.deployment.assemble.shared_secrets import find_shared_secrets
 from manor.deployment.assemble.shipped_notices import check_shipped_files
-from manor.deployment.assemble.volume_notices import ExpectedVolumes, check_built_volumes, check_expected_volumes
+from manor.deployment.assemble.volume_notices import (
+    ExpectedVolumes,
+    check_built_volumes,
+    check_expected_volumes,
+    check_spread_replicas,
+)
 from manor.deployment.options import DeployOptions
 from manor.deployment.queries import fetch_default_sandbox, fetch_role
 from manor.deployment.release import BuiltRelease
@@ -56,7 +61,7 @@ def check_mounts(compiled: Compilation, expected: ExpectedVolumes) -> Iterator[F
         if name not in expected:  # an orphan
             continue
         volumes = expected[name].values()
-        named = [volume.name for volume in volumes if volume.name and not volume.ship]
+        named = [one for volume in volumes if not volume.ship for one in volume.names]
         shipped = [volume.name for volume in volumes if volume.name and volume.ship]
         daemons[name] = replace(daemon, named_volumes=named, shipped_volumes=shipped)
     preview = ReleaseSpec(daemons=daemons)
@@ -121,8 +126,10 @@ def check_built_mounts(compiled: Compilation, release: BuiltRelease) -> list[Fin
     """Return what the built images add to the findings of `check_mounts`."""
     running = compiled.facts.running
     existing = compiled.facts.stored.volumes or ()
+    is_cluster = len(compiled.facts.node_architectures) > 1
     findings = [
         *check_built_volumes(compiled.project, release, running, existing),
+        *(check_spread_replicas(compiled.project, release, running, existing) if is_cluster else ()),
         *check_shipped_files(release, compiled.native.sources, running, existing),
         *_check_hostnames(compiled, release.spec),
     ]

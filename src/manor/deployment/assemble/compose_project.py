@@ -219,8 +219,8 @@ def _add_image_volumes(compiled: Compilation) -> ExpectedVolumes:
     expected = {name: mounts.data_volumes(declared[native.images[name]]) for name, mounts in native.mounts.items()}
     for daemon in native.spec.daemons:
         for volume in expected.get(daemon, {}).values():
-            if volume.name and not volume.ship:
-                native.volumes.setdefault(volume.name, {})
+            for name in () if volume.ship else volume.names:
+                native.volumes.setdefault(name, {})
     return expected
 
 

@@ -115,13 +115,13 @@ def _most_instances(instances: Any) -> int:
 
 
 def _database_volume(project: Project, release: BuiltRelease, name: str, read_files: ReadFiles) -> str | None:
-    """Return the named volume on which a service's command names a database server."""
+    """Return the named volume on which a service's command names a database server, if all its instances mount it."""
     for service in release.built({name: release.spec.daemons[name]}):
         volumes = service.config.volumes
         search = partial(databases_started_by, _command(project, name, service.config), volumes)
         for database in _search_image(service, search, read_files):
             volume = volumes[database.mount_point]
-            if isinstance(volume, DataVolume):
+            if isinstance(volume, DataVolume) and not volume.replica_names:
                 return volume.name
     return None
 

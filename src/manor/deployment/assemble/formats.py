@@ -15,16 +15,16 @@ _CHANGES: Final = (
 
 
 def with_anonymous_volumes(release: ReleaseSpec) -> list[str]:
-    """Return the daemons whose image's VOLUMEs have no names: those with several instances, or all in format 1."""
+    """Return the daemons whose image's VOLUMEs have no names. In format 1 none has."""
     if release.container_format == 1:
         return list(release.daemons)
     declared = release.declared("daemons")
+    of_paths = {record.volume for record in release.mounts}
 
     def has_names(name: str) -> bool:
-        instances = declared.get(name, {}).get("instances")
-        if instances == {"per-node": 1}:
-            return any(is_image_volume(volume, name) for volume in release.daemons[name].named_volumes)
-        return instances in (None, 0, 1)
+        volumes = set(release.daemons[name].named_volumes) - of_paths
+        is_single = declared.get(name, {}).get("instances") in (None, 0, 1)
+        return is_single or any(is_image_volume(volume, name) for volume in volumes)
 
     return [name for name in release.daemons if not has_names(name)]
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from manor.compose.compiler import CompiledProject
 from manor.compose.mounts import KEEP_IMAGE_VOLUMES
 from manor.compose.parser.model import Project
+from manor.deployment.assemble.formats import with_anonymous_volumes
 from manor.deployment.assemble.image_files import files_below
 from manor.deployment.release import BuiltRelease, BuiltService
 from manor.findings import Finding, Severity
@@ -51,6 +52,24 @@ def check_built_volumes(
                     f"the volume `{volume}` hides files in {path} that the new image of `{name}` has changed",
                     project.at("services", name),
                     "copy them there when the service starts, or mount no volume over them",
+                )
+
+
+def check_spread_replicas(
+    project: Project, release: BuiltRelease, current: ReleaseSpec, existing: Collection[str]
+) -> Iterator[Finding]:
+    """Yield a hazard for each service whose replicas get named volumes on one node, and may have data on others."""
+    anonymous = {
+        name: release.spec.daemons[name] for name in with_anonymous_volumes(current) if name in release.spec.daemons
+    }
+    for name, _, _, config in release.built(anonymous):
+        for path, volume in config.volumes.items():
+            if isinstance(volume, DataVolume) and volume.replica_names and volume.name not in existing:
+                yield Finding(
+                    Severity.HAZARD,
+                    f"{name}: its replicas gather on one node, and keep only what that node has in {path}",
+                    project.at("services", name),
+                    f"save the rest with `manor cp`; if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 )
 
 
@@ -102,13 +121,15 @@ def _mount_notices(
     at = project.at("services", name)
     for path, volume in volumes.items():
         if volume.name is None:
-            yield _anonymous_volume(project, name, path, "when one of the replicas is replaced or moved")
+            yield _anonymous_volume(project, name, path, "when an instance is replaced or moved")
         elif volume.adopts and volume.name not in existing:
             is_global = project.spec.services[name].deploy.mode == "global"
+            names = ", ".join(f"`{one}`" for one in volume.names)
+            what = f"a volume for each replica ({names})" if volume.replica_names else f"the volume {names}"
             where = "of which each node has its own" if is_global else "which ties the service to one node"
             yield Finding(
                 Severity.NOTICE,
-                f"{name}: {path} is kept in the volume `{volume.name}`, {where};"
+                f"{name}: {path} is kept in {what}, {where};"
                 f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 at,
             )

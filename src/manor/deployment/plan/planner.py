@@ -326,10 +326,11 @@ def _sharing_hazards(state: ProjectState, counts: Mapping[str, int | None]) -> I
     """Yield a hazard for each VOLUME of an image that new instances would share. In Docker each has its own."""
     for service, setup in _running_setups(state).items():
         count = counts.get(service) or 0
-        if count <= max(1, state.instances.get(service, 0)):
+        declared = _read_role(state.slot.declaration, state.slot).daemons[service].instances if state.slot else 1
+        if count <= max(1, state.instances.get(service, 0), declared if isinstance(declared, int) else 1):
             continue
         for volume in setup.volumes:
             if is_image_volume(volume, service):
                 consequence = f"{count} instances of `{service}` would share the volume `{volume}`, its image's VOLUME"
-                remedy = f"to give each an empty one of its own, deploy with `scale: {count}` in the file"
+                remedy = f"to give each one of its own, deploy with `scale: {count}` in the file"
                 yield Hazard(f"{consequence}; {remedy}", service, volume)

@@ -135,6 +135,9 @@ def _subpath_problem(path: str) -> str | None:
     return None if is_plain else f"`{path[:80]}` is not a path inside the volume; write one such as `a/b`"
 
 
+_VolumeName = Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters, digits and `_.-`")]
+
+
 class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
     """`!Volume {name: data}`: a directory in the sandbox's `volumes-dir`. Without a name it belongs to one instance.
 
@@ -142,21 +145,28 @@ class DataVolume(msgspec.Struct, frozen=True, kw_only=True, tag="Volume"):
         subpath: mount only this part of it. A missing one is created as a directory.
         owned: while it is new or has no files, it belongs to the process's user instead of root.
         adopts: a new volume takes over the anonymous one that the daemon had at this mount point.
+        replica_names: the volumes that the second and later instances get instead. Further instances start over.
         ship: a directory of the image whose files are kept up to date in it; see `instance/shipped_volumes.py`.
     """
 
-    name: Annotated[str, Pattern(PLAIN_NAME.pattern, "write up to 64 letters, digits and `_.-`")] | None = None
+    name: _VolumeName | None = None
     read_only: bool = False
     seed: bool = True
     subpath: Annotated[str, Check(_subpath_problem)] | None = None
     owned: bool = False
     adopts: bool = False
+    replica_names: tuple[_VolumeName, ...] = ()
     ship: PlainAbsolute | None = None
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """Its volumes, by the index of the instance."""
+        return () if self.name is None else (self.name, *self.replica_names)
+
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
-        for option in ("adopts", "ship"):
+        for option in ("adopts", "replica_names", "ship"):
             if getattr(self, option) and self.name is None:
-                yield (option,), f"`{option}` needs a named volume; add `name`"
+                yield (option,), f"`{option.replace('_', '-')}` needs a named volume; add `name`"
 
 
 Volume = Readonly | Persistent | Tmpfs | Statedir | Secrets | SecretFile | ImagePath | RootDir | DataVolume
@@ -452,7 +462,7 @@ class ContainerConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     def _volume_names(self, *, shipped: bool) -> tuple[str, ...]:
         volumes = (volume for volume in self.volumes.values() if isinstance(volume, DataVolume))
-        return tuple(sorted({volume.name for volume in volumes if volume.name and bool(volume.ship) == shipped}))
+        return tuple(sorted({name for volume in volumes for name in volume.names if bool(volume.ship) == shipped}))
 
     @property
     def exposed_ports(self) -> tuple[tuple[int, str], ...]:

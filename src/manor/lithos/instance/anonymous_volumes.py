@@ -35,7 +35,7 @@ def _adopt(place: HostPath, name: InstanceName, mount_point: str, logs: Path) ->
     if name.is_command or named.exists() or not (base / ".anonymous").exists():
         return
     other = re.sub(r"-[ab]\Z", lambda found: "-b" if found[0] == "-a" else "-a", name.process)
-    replaced, same = (InstanceName.parse(f"{name.sandbox}/{process}.0") for process in (other, name.process))
+    replaced, same = (InstanceName.parse(f"{name.sandbox}/{process}.{name.index}") for process in (other, name.process))
     with locked_directory(base / ".anonymous"):
         paths = (base / anonymous_path(owner, mount_point) for owner in (replaced, same))
         copies = [path for path in paths if path.is_dir() and not path.is_symlink()]

@@ -48,7 +48,7 @@ from manor.lithos.validation.results import (
     container,
     sandbox,
 )
-from manor.lithos.validation.volumes import planned_volumes
+from manor.lithos.validation.volumes import planned_volumes, with_own_volumes
 
 DEFAULT_INTERVAL_S: Final = {"readiness": 1.0, "health": 5.0}
 
@@ -62,6 +62,7 @@ def resolve_instance(
 ) -> tuple[Instance | None, list[ConfigIssue]]:
     """Return the instance and its warnings, or None and at least one error."""
     entry_name = name.process.removeprefix(COMMAND_PREFIX)  # a daemon's name never has this prefix
+    config = with_own_volumes(config, name)
     fill_in = variables.substitution(config, entry.variables, str(name), entry.config)
     limits = _with_chosen_network(config, limits)
     findings = [

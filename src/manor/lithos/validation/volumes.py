@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from urllib.parse import quote
 
+from msgspec.structs import replace
+
 from manor.kernel.id_map import IdNotMapped, to_outside
 from manor.lithos.formats.container import (
     ContainerConfig,
@@ -32,6 +34,17 @@ from manor.lithos.validation.results import (
     SourceFile,
     container,
 )
+
+
+def with_own_volumes(config: ContainerConfig, name: InstanceName) -> ContainerConfig:
+    """Return the config with this instance's choice among each volume's `replica-names`. A command gets the first."""
+    index = 0 if name.is_command else name.index
+    own = {
+        path: replace(volume, name=volume.names[index % len(volume.names)], replica_names=())
+        for path, volume in config.volumes.items()
+        if isinstance(volume, DataVolume) and volume.name and volume.replica_names
+    }
+    return replace(config, volumes={**config.volumes, **own}) if own else config
 
 
 def planned_volumes(

@@ -28,6 +28,7 @@ IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 ALL_STOP_SIGNALS: Final = (*STOP_SIGNALS, "ABRT", "ALRM", "KILL", "PWR")  # for nodes that also know `start-rules`
+REPLICAS_MAX: Final = 100  # that get named volumes
 
 
 class _Mount(msgspec.Struct, frozen=True):
@@ -42,13 +43,17 @@ class VolumePolicy(msgspec.Struct, frozen=True):
 
     prefix: str | None = None
     temporary: bool = False
+    replicas: int = 1  # each has a named volume of its own
 
     def mount(self, path: str) -> _Mount:
         if self.temporary:
             return _Mount("RootDir", {})
         if self.prefix is None:
             return _Mount("Volume", {})
-        return _Mount("Volume", {"name": image_volume_name(self.prefix, path), "adopts": True, "owned": True})
+        options = {"name": image_volume_name(self.prefix, path), "adopts": True, "owned": True}
+        if others := [image_volume_name(f"{self.prefix} {number + 1}", path) for number in range(1, self.replicas)]:
+            options["replica-names"] = others
+        return _Mount("Volume", options)
 
 
 ANONYMOUS_VOLUMES: Final = VolumePolicy()

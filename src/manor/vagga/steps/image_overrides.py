@@ -11,11 +11,12 @@ from manor.config.units import Duration, Range
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.path_rules import InsidePath
-from manor.vagga.steps.image_config import IMAGE_CONFIG, VolumePolicy, lithos_config
+from manor.vagga.steps.image_config import IMAGE_CONFIG, REPLICAS_MAX, VolumePolicy, lithos_config
 from manor.vagga.steps.image_probes import OTHER_PORTS_MAX, StartRules
 from manor.vagga.steps.step import CacheInputs, Step
 
 if TYPE_CHECKING:
+    from manor.vagga.image_store.build_state import BuildState
     from manor.vagga.inputs.file_digests import ProjectFiles
     from manor.vagga.steps.build_root import BuildRoot
 
@@ -62,6 +63,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     ready_port: int | Literal["exposed"] | None = None
     volumes: tuple[InsidePath, ...] = ()
     volume_prefix: str | None = None
+    volume_replicas: Annotated[int, Range(1, REPLICAS_MAX)] | None = None
     temporary_volumes: bool = False
     start_rules: StartRules | None = None
     mounted: tuple[str, ...] = ()
@@ -74,8 +76,22 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             del inputs["health_check"]["start_interval"]
         if self.ready_port == "exposed" and self.start_rules is not None:
             inputs["ready_port"] = "any exposed"  # earlier releases ignored an image with several
-        later = ("volumes", "volume_prefix", "temporary_volumes", "start_rules", "mounted", "optional_command")
+        later = (
+            "volumes",
+            "volume_prefix",
+            "volume_replicas",
+            "temporary_volumes",
+            "start_rules",
+            "mounted",
+            "optional_command",
+        )
         return {name: value for name, value in inputs.items() if value or name not in later}
+
+    def sources(self, files: ProjectFiles, counts: CacheInputs, result: BuildState) -> CacheInputs:
+        """Leave out the replicas of an image without volumes, so that scaling keeps the build that a cluster runs."""
+        if self.volume_replicas is None or self.volumes or result.image_config.volumes:
+            return counts
+        return {name: value for name, value in counts.items() if name not in ("volume_prefix", "volume_replicas")}
 
     def build(self, guest: BuildRoot) -> None:
         config = self.applied_to(guest.state.image_config, guest.state.environ)
@@ -83,7 +99,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             if not self.optional_command:
                 raise PreparationError("the image has no default command; set `command`")
             config = replace(config, cmd=[_NO_COMMAND])
-        policy = VolumePolicy(self.volume_prefix, self.temporary_volumes)
+        policy = VolumePolicy(self.volume_prefix, self.temporary_volumes, self.volume_replicas or 1)
         ready_port, start_rules = self.readiness(config)
         text = lithos_config(
             guest.root,
