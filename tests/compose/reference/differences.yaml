@@ -76,8 +76,6 @@ Files, mounts and limits on a cluster:
     - "*:inode:/settings"
   "Mounted project files have the mode 644 or 755":
     # git stores no other modes, and every checkout should deploy the same.
-    - "*:mode:/mounted/private"
-    - "*:mode:/writable/private"
     - "*:mode:/settings"
   "A writable `./directory` belongs to the service's user":
     # The owner on your computer means nothing on a node.

@@ -68,7 +68,7 @@ def check_mounts(compiled: Compilation, expected: ExpectedVolumes) -> Iterator[F
     yield from check_shared_volumes(compiled, preview)
     for guess in describe_guesses(compiled.project, native.sources):
         yield Finding(Severity.NOTICE, guess)
-    yield from check_expected_volumes(compiled.project, native, expected, compiled.facts.stored.volumes or ())
+    yield from check_expected_volumes(compiled.project, native, expected, _known_volumes(compiled))
     yield from _check_hostnames(compiled, preview)
 
 
@@ -128,7 +128,7 @@ def check_built_mounts(compiled: Compilation, release: BuiltRelease) -> list[Fin
     existing = compiled.facts.stored.volumes or ()
     is_cluster = len(compiled.facts.node_architectures) > 1
     findings = [
-        *check_built_volumes(compiled.project, release, running, existing),
+        *check_built_volumes(compiled.project, release, running, _known_volumes(compiled)),
         *(check_spread_replicas(compiled.project, release, running, existing) if is_cluster else ()),
         *check_shipped_files(release, compiled.native.sources, running, existing),
         *_check_hostnames(compiled, release.spec),
@@ -149,6 +149,11 @@ def check_valueless_variables(project: Project, release: BuiltRelease) -> Iterat
                     project.at("services", name, "environment"),
                     'give it a value, such as `""`, or remove it to keep that of the image',
                 )
+
+
+def _known_volumes(compiled: Compilation) -> set[str]:
+    """Return the volumes that need no announcement. Those of which each node has its own are not listed as existing."""
+    return {*(compiled.facts.stored.volumes or ()), *compiled.facts.running.named_volumes}
 
 
 def _check_hostnames(compiled: Compilation, release: ReleaseSpec) -> Iterator[Finding]:

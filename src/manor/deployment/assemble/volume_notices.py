@@ -69,7 +69,7 @@ def check_spread_replicas(
                     Severity.HAZARD,
                     f"{name}: its replicas gather on one node, and keep only what that node has in {path}",
                     project.at("services", name),
-                    f"save the rest with `manor cp`; if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
+                    f"`manor cp` saves the rest; if it is no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
                 )
 
 

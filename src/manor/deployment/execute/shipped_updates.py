@@ -26,8 +26,9 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
         try:
             updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
         except ClientError as error:
-            return [warning_line(f"cannot tell whether {node} has skipped shipped files ({error})", "see `manor logs`")]
-        return [line for update in updates for line in _describe(update, node)]
+            cause = visible(f"cannot tell whether {node} has skipped shipped files ({error})")
+            return [warning_line(cause, "see `manor logs`", at=name)]
+        return [line for update in updates for line in _describe(update, name, node)]
 
     try:
         nodes = fetch_role(agent, name).nodes
@@ -37,10 +38,12 @@ def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
 
     preload_msgspec_types()
     with ThreadPoolExecutor(_NODES_AT_ONCE) as pool:
-        notices = [f"{name}: {visible(line)}" for lines in pool.map(fetch, nodes) for line in lines]
+        notices = [line for lines in pool.map(fetch, nodes) for line in lines]
     return list(dict.fromkeys(notices))
 
 
-def _describe(update: ShippedUpdate, node: str) -> Iterator[str]:
-    yield from (warning_line(f"volume `{update.volume}`: {text}") for text in update.describe_skipped())
-    yield from (f"volume `{update.volume}`: {text} on {node}" for text in update.describe_replaced())
+def _describe(update: ShippedUpdate, name: str, node: str) -> Iterator[str]:
+    yield from (
+        warning_line(visible(f"volume `{update.volume}`: {text}"), at=name) for text in update.describe_skipped()
+    )
+    yield from (visible(f"{name}: volume `{update.volume}`: {text} on {node}") for text in update.describe_replaced())
