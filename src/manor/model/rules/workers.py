@@ -43,5 +43,6 @@ def is_worker(role: RoleRound, daemon: str) -> bool:
     ports = [port for record in records for port in (*(record.named_ports or ()), *record.exposed_ports)]
     if declared.domains or declared.routes or declared.publish or any(port.endswith("/udp") for port in ports):
         return False
-    is_needed = any(daemon in other.after for other in (*daemons.values(), *role.declaration.commands.values()))
+    is_needed = any(daemon in other.after for other in daemons.values())
+    is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
     return not role.state.listening.get(daemon, bool(ports) or is_needed)
