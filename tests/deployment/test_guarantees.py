@@ -12,6 +12,7 @@ from manor.provision.clusters import Cluster, ClusterFile
 from tests.compose.unbuilt_release import unbuilt_release
 from tests.deployment.built_project import deploy_built
 from tests.deployment.planned_cluster import PlannedCluster
+from tests.verwalter.scheduler.simulated_cluster import edit_input
 
 HEADING = "shop: guarantees"
 UPLOADS = "volumes: ['uploads:/uploads']"
@@ -77,6 +78,17 @@ def test_a_later_deployment_lists_only_what_it_changes(shop):
     output = shop.deploy("v2", top_level="x-manor: {update: {watch: alert}}")
     assert f"{HEADING} have changed\n  bad release   web: not rolled back\n" in output
     assert "overlap" not in output and "node failure" not in output
+
+
+def test_the_summary_tells_a_worker_by_what_the_nodes_have_seen(shop):
+    def report_no_port(document):
+        for node in document["nodes"].values():
+            for instance in node["report"]["instances"].values():
+                instance["overlay_address"] = "10.1.0.1"
+
+    edit_input(shop.cluster._play, report_no_port)
+    assert "Updates: a change to web pauses it." in shop.deploy("v1")
+    assert HEADING not in shop.deploy("v2") + shop.deploy("v3")
 
 
 def test_a_guarantee_that_relies_on_alerts_says_if_nobody_gets_them(shop):

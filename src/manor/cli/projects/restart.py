@@ -38,8 +38,8 @@ def _run(context: Context) -> None:
 
 
 def _can_restart(service: ServiceStatus) -> bool:
-    """Return whether it has instances, or had some that completed on a node which they have since left."""
-    return bool(service.instances) or service.state == "completed"
+    """Return whether it has instances, or had some that ended on a node which they have since left."""
+    return bool(service.instances) or service.state in ("completed", "failing")
 
 
 def _describe_skipped(service: ServiceStatus) -> str:

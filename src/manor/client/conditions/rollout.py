@@ -290,7 +290,9 @@ class _Project:
             cause = f"the rollback to {self.version} has failed: {failed.reason}"
         if role.version == self.version and role.update is None and role.given_up:
             services = sorted(role.given_up)
-            remedy = f"{self._advise(services)} `manor restart -p {self.name}` runs this release again."
+            remedy = self._advise(services)
+            if not role.jobs.keys() & services:
+                remedy += f" `manor restart -p {self.name}` runs this release again."
             return Trouble(self.name, cause, services, remedy, is_final=True)
         if role.version in (None, self.version) or (failed is not None and failed.manual):
             return Trouble(self.name, cause, is_final=True)
@@ -351,7 +353,8 @@ class _Obstacles(msgspec.Struct):
         name = self.project
         found: dict[tuple[str, str | None], Trouble] = {}
         for job in failed_jobs if is_retried and role.waits_for else ():
-            found[Kind.JOB_FAILED, job] = Trouble(name, f"{job} failed; retrying", [job])
+            if job not in role.given_up:
+                found[Kind.JOB_FAILED, job] = Trouble(name, f"{job} failed; retrying", [job])
         update = role.update
         if update is not None and update.kept_because and update.unready and not update.overdue:
             cause = (

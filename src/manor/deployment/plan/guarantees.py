@@ -49,7 +49,9 @@ def find_news(state: ProjectState, guarantees: Sequence[Guarantee]) -> list[Guar
     if not state.has_release or not are_news(state, guarantees):
         return []
     present = find_guarantees(state.release, facts_of(state))
-    if are_news(state, present):
+    # A first release is deployed before any port is seen, and its summary has told what was seen afterwards.
+    before_start = find_guarantees(state.release, replace(facts_of(state), listening={}))
+    if are_news(state, present) and are_news(state, before_start):
         return list(guarantees)
     known = {(*fact, guarantee.node_count) for guarantee in present for fact in _facts(guarantee)}
     return [
