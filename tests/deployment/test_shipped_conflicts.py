@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from manor.deployment.plan.requests import Change
-from manor.deployment.plan.shipped_conflicts import check_shipped_conflicts
 from manor.deployment.plan.steps import Wanted
+from manor.deployment.shipped_conflicts import check_shipped_conflicts
 from manor.deployment.state import ProjectState
 from manor.http.client import ClientError
 from manor.lithos.instance.shipped_volumes import _ShippedVolume, _User, predict_update

@@ -26,11 +26,11 @@ from manor.deployment.findings import Review
 from manor.deployment.options import DeployOptions
 from manor.deployment.plan.requests import Change, deployment_of, make_plans
 from manor.deployment.plan.review import check_overrides, summarize_first_deployments
-from manor.deployment.plan.shipped_conflicts import check_shipped_conflicts
 from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
 from manor.deployment.release import BuiltRelease, Overtaken
 from manor.deployment.session import Session
+from manor.deployment.shipped_conflicts import check_shipped_conflicts
 from manor.findings import Finding
 from manor.model.overtaking import Checked
 

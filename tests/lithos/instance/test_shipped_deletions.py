@@ -69,6 +69,16 @@ def test_a_node_predicts_exactly_what_an_update_skips(node, tracked):
     assert len([path for path in update.conflicts if not path.endswith(".db")]) == 6 + 2 * tracked
 
 
+def test_a_copy_predicts_no_conflict_for_what_only_the_service_has_changed(node, copy_of):
+    files = dict.fromkeys(("deleted", "edited", "both"), b"shipped")
+    node.deploy(files, files)
+    (node.top / "deleted").unlink()
+    write(node.top, {"edited": b"by the service", "both": b"by the service"})
+    files["both"] = b"by the user"
+    listing = {path: (len(content), hashlib.sha256(content).hexdigest()) for path, content in files.items()}
+    assert predict_update(copy_of(node).volume.named, listing).conflicts == ["both"]
+
+
 def test_private_modes_follow_the_checkout_and_stay_on_a_file_that_it_lacks(node):
     def modes():
         return [(node.top / path).stat().st_mode & 0o777 for path in (".", "key", "settings", "index")]

@@ -245,6 +245,14 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
         kinds = {path: entry.kind for path, entry in before.items()}
         wanted = {path: Entry(kinds.get(path, "file"), digest, size) for path, (size, digest) in files.items()}
         with closing_fd(os.open(volume.directory, os.O_PATH)) as target:
+            # Restored content has no record. Only a file that it has in another version can hide an edit.
+            if not before:
+                marks = ShippedMarks(target)
+                wanted = {
+                    path: one
+                    for path, one in wanted.items()
+                    if _has_path(target, path) and not marks.has_content(path, one.content)
+                }
             comparison = Comparison(target=target, is_written=True, removable=record.tracked, left=record.left)
             comparison.predict(before, wanted)
     return volume.report(comparison, datetime.now(UTC))
