@@ -6,7 +6,6 @@ from typing import Final
 
 CANTAL_PORT: Final = 22682
 VERWALTER_PORT: Final = 8379
-RSYNC_PORT: Final = VERWALTER_PORT - 1  # TCP only
 
 
 def with_port(host: str, port: int) -> str:

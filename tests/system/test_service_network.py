@@ -240,8 +240,7 @@ def update_under_load(user):
 
 
 def stay_closed(user):
-    rsync_port = 8378  # image transfers, authenticated with the cluster key
-    assert user.open_ports("node2") - {rsync_port} == {22, 80, 443, 8080, CANTAL_PORT, VERWALTER_PORT}
+    assert user.open_ports("node2") == {22, 80, 443, 8080, CANTAL_PORT, VERWALTER_PORT}
     address = user.cluster.address("node2")
     for port, path in ((CANTAL_PORT, "/v1/peers"), (VERWALTER_PORT, "/v1/schedule")):
         with socket.create_connection((address, port)) as connection:

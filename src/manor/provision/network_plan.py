@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from manor.ports import CANTAL_PORT, RSYNC_PORT, VERWALTER_PORT
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision import paths, wireguard
 from manor.provision.addresses import is_ipv6, is_on_private_link, is_private, ranked_addresses
 from manor.provision.clusters import Cluster
@@ -22,7 +22,7 @@ from manor.provision.probe import PATIENT_ROUNDS, QUICK_ROUNDS, Arrivals, Party,
 from manor.provision.record import NetworkChoice
 from manor.provision.survey import Survey
 
-_PORTS: Final = f"TCP {RSYNC_PORT}, and TCP and UDP {VERWALTER_PORT}, {CANTAL_PORT} and 61001-65535"
+_PORTS: Final = f"TCP and UDP {VERWALTER_PORT}, {CANTAL_PORT} and 61001-65535"
 _DIRECT: Final = f"the nodes must reach each other without NAT on {_PORTS}"
 _FAILURES_SHOWN: Final = 3
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.delivery.progress import Display
-from manor.ports import CANTAL_PORT, RSYNC_PORT, VERWALTER_PORT
+from manor.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.provision import wireguard
 from manor.provision.clusters import Cluster
 from manor.provision.joining import in_parallel
@@ -16,7 +16,7 @@ from manor.shell import shell_script
 
 PROFILE: Final = "manor"
 _AGENT_PORTS: Final = f"{VERWALTER_PORT},{CANTAL_PORT}"
-_PORTS: Final = f"{RSYNC_PORT},{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp"
+_PORTS: Final = f"{_AGENT_PORTS}/tcp|{_AGENT_PORTS}/udp"
 
 
 def wanted_rules(node: Facts, nodes: Sequence[Facts], *, encrypted: bool, has_ingress: bool) -> list[str]:

@@ -389,7 +389,6 @@ class Daemon:
         yield "indirect reports", self.indirect_reports.run()
         yield "indirect schedules", self.indirect_schedules.run()
         yield "delivery", self.delivered.run()
-        yield "sharing", self.delivered.share()
         yield "loop watch", service_manager.LoopWatchdog().run()
         yield "heap", _trim_heap()
         yield "runtime", watch(config_dir / "runtime", self._read_runtime)

@@ -127,6 +127,7 @@ class Logs(_Options, frozen=True, kw_only=True):
 
 
 class Delivery(_Options, frozen=True, kw_only=True):
+    # It has no effect. A verwalter.yaml that sets it must still load.
     port: Port = 8378
     keep_recent: Time = 7200.0
     clean: bool = True

@@ -35,7 +35,7 @@ def test_a_failure_is_retried_and_reported_until_the_fetch_ends(monkeypatch, tro
     node: Any = SimpleNamespace(errors=errors, membership=SimpleNamespace(members=members))
     parts: Any = SimpleNamespace(report_change=lambda: None, missing=list)
     parts.receiver = parts
-    here = fetch.Fetcher(node, parts, parts, parts)
+    here = fetch.Fetcher(node, parts, parts)
     parts.begin, parts.commit = AsyncMock(return_value={"state": "wanted"}), lambda *image: committed.append(image)
 
     async def ask(*_: Any) -> bytes:

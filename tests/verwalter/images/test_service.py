@@ -1,4 +1,4 @@
-"""Image garbage collection and the rsync daemon, in a real verwalter."""
+"""Image garbage collection, in a real verwalter."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.delivery.manifest import build
 from manor.delivery.receiver import Place, Receiver
 from manor.kernel import mounts
-from manor.trust.keys import generate_key
 from tests.delivery.test_receiver import Node
 from tests.verwalter.cluster import ALONE, SITE, Cluster
 from tests.waiting import wait_until
@@ -157,22 +156,6 @@ def test_superseded_images_go_as_soon_as_room_is_short(tmp_path, small_disk, lac
         assert not {"app.3", "code.3"} & {*os.listdir(images), *stored()}
         assert {"base", "app.4", "code.4", "app.8", "code.8", "unreleased"} <= stored() & set(os.listdir(images))
         assert (images / "site.0").exists(), "it has just been copied there by hand"
-    finally:
-        cluster.close()
-        print(cluster.log("alpha")[-3000:])
-
-
-def test_a_node_that_cannot_share_its_images_does_all_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without rsync, with a full disk, or an image directory whose name is no text, the daemon used to end."""
-    (tmp_path / "cluster.key").touch(mode=0o600)
-    (tmp_path / "cluster.key").write_text(generate_key() + "\n")
-    cluster = Cluster(tmp_path, ["alpha"])
-    (with_lithos(cluster) / os.fsdecode(b"\xff")).mkdir()
-    monkeypatch.setenv("PATH", "/nonexistent")
-    try:
-        cluster.start()
-        wait_until(lambda: "not shared" in cluster.status("alpha").get("errors", {}).get("delivery", ""), "the error")
-        cluster.wait_stable()
     finally:
         cluster.close()
         print(cluster.log("alpha")[-3000:])

@@ -21,7 +21,7 @@ from manor.ports import CANTAL_PORT, VERWALTER_PORT
 HTTP_PORTS: Final = (80, 443)
 ROUTES_PER_DAEMON_MAX: Final = 256
 HOST_MODE_SUFFIX: Final = " host"  # of a published port
-_RESERVED_PORTS: Final = (CANTAL_PORT, VERWALTER_PORT, VERWALTER_PORT - 1)  # the last is for image transfers
+_RESERVED_PORTS: Final = (CANTAL_PORT, VERWALTER_PORT)
 
 Port = Annotated[int, msgspec.Meta(ge=1, le=65_535)]
 

@@ -11,12 +11,14 @@ import msgspec
 
 from manor.delivery.batches import BODY_BYTES_MAX, Range, count_bytes, read_batch
 from manor.delivery.errors import BadUsage
-from manor.delivery.rsync_daemon import TRANSFERS_MAX
 
 LEASE_S: Final = 5.0  # a slot is free again this long after its last request
 
 _OBJECT: Final = re.compile(r"[0-9a-f]{64}(\.x)?")
 _DECODER: Final = msgspec.json.Decoder(list[Range])
+
+# A node that is refused because of this limit tries another source.
+TRANSFERS_MAX: Final = 2
 
 
 class DownloadSlots:

@@ -1,4 +1,4 @@
-"""Fetch images from other nodes: the manifest, then the missing objects in batches, or by rsync from an older node."""
+"""Fetch images from other nodes: the manifest, then the missing objects in batches."""
 
 from __future__ import annotations
 
@@ -7,20 +7,17 @@ import contextlib
 import logging
 import random
 import time
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from manor.client.timeouts import RESTART_WITHIN_S
-from manor.config.program_errors import first_errors
 from manor.delivery.batches import IN_FLIGHT, BatchQueue
 from manor.delivery.errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
-from manor.delivery.rsync_daemon import fetch_command
 from manor.kernel.timed_wait import wait_at_most
 from manor.verwalter.election.node import Node
-from manor.verwalter.images.peer_client import PeerClient, UnknownRoute
+from manor.verwalter.images.peer_client import PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.settings import Options
 
 log = logging.getLogger(__name__)
 
@@ -36,8 +33,8 @@ BACKOFF_FACTOR: Final = 0.1  # of the time waited so far
 class Fetcher:
     """Runs at most one background fetch per image. Failures are reported in the node's `delivery` error."""
 
-    def __init__(self, node: Node, client: PeerClient, store: ImageStore, options: Options) -> None:
-        self._node, self._client, self._store, self._options = node, client, store, options
+    def __init__(self, node: Node, client: PeerClient, store: ImageStore) -> None:
+        self._node, self._client, self._store = node, client, store
         self._running: dict[tuple[str, str, str], tuple[asyncio.Task[None], set[str]]] = {}
         self._requested = asyncio.Event()
 
@@ -73,7 +70,7 @@ class Fetcher:
                         was_refused = False
                         errors.set("delivery", None, image)
                     if begun["state"] != "have":
-                        await self._transfer(source, address, sandbox, name, begun)
+                        await self._transfer(source, sandbox, name, id)
                         begun = None  # if the commit fails, the next `begin` lists the corrupt objects
                         await in_delivery_thread(receiver.commit, sandbox, name, id)
                 except NotBegun:  # discarded while it waited for a source
@@ -115,14 +112,10 @@ class Fetcher:
         others = [member for member in members if member[0] not in holders]
         return [member for member in members if member[0] in holders] + others[:RANDOM_SOURCES]
 
-    async def _transfer(self, source: str, address: str, sandbox: str, name: str, begun: dict[str, Any]) -> None:
-        try:
-            await self._download(source, sandbox, name, begun["id"])
-        except UnknownRoute:
-            await self._run_rsync(address, sandbox, begun)
-        with contextlib.suppress(UnknownRoute):
-            times = (await self._client.request(source, "GET", f"times/{sandbox}/{name}")).decode(errors="replace")
-            await in_delivery_thread(self._store.receiver.set_times, sandbox, name, begun["id"], times)
+    async def _transfer(self, source: str, sandbox: str, name: str, id: str) -> None:
+        await self._download(source, sandbox, name, id)
+        times = (await self._client.request(source, "GET", f"times/{sandbox}/{name}")).decode(errors="replace")
+        await in_delivery_thread(self._store.receiver.set_times, sandbox, name, id, times)
 
     async def _download(self, source: str, sandbox: str, name: str, id: str) -> None:
         receiver, path = self._store.receiver, f"objects/{sandbox}/{id}"
@@ -144,21 +137,3 @@ class Fetcher:
             await self._client.request(source, "POST", path, timeout_s=RELEASE_WITHIN_S)
         if errors:
             raise max(errors, key=lambda error: isinstance(error, DiskFailed))
-
-    async def _run_rsync(self, address: str, sandbox: str, begun: dict[str, Any]) -> None:
-        assert self._client.keys is not None, "only nodes with a cluster key fetch"
-        keys, port = self._client.keys.purpose("delivery"), self._options.settings.delivery.port
-        words, environment = fetch_command(self._options.identity.host, address, port, sandbox, begun["staging"], keys)
-        pipe = asyncio.subprocess.PIPE
-        rsync = await asyncio.create_subprocess_exec(
-            *words, env=environment, stdin=pipe, stdout=asyncio.subprocess.DEVNULL, stderr=pipe
-        )
-        try:
-            _, stderr = await rsync.communicate("".join(f"{name}\n" for name in begun["objects"]).encode())
-        finally:
-            if rsync.returncode is None:
-                rsync.kill()
-        if rsync.returncode != 0 and b"\n@ERROR: max connections" in b"\n" + stderr:
-            raise Busy(f"{address} is at its limit of transfers")
-        if rsync.returncode != 0:
-            raise DeliveryError(first_errors(stderr, 2) or "rsync failed")

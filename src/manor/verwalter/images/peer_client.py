@@ -20,10 +20,6 @@ PATH: Final = "/v1/delivery"
 TIMEOUT_S: Final = 30.0
 
 
-class UnknownRoute(DeliveryError):
-    """The other node runs an older version."""
-
-
 @dataclass(frozen=True, slots=True)
 class PeerClient:
     node: Node
@@ -55,7 +51,7 @@ class PeerClient:
         if response.status != 200:
             with contextlib.suppress(ValueError, KeyError, TypeError):
                 text = str(json.loads(content)["error"])
-                kind = Busy if response.status == 429 else UnknownRoute if text == "no such path" else DeliveryError
+                kind = Busy if response.status == 429 else DeliveryError
                 raise NameTaken(text) if response.status == 409 else kind(text)
             raise DeliveryError(f"{address}: HTTP status {response.status}")
         return content

@@ -27,7 +27,6 @@ from manor.verwalter.images.fetch import Fetcher
 from manor.verwalter.images.garbage_collection import GarbageCollector, scheduled_images
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.routes import DeliveryApi
-from manor.verwalter.images.rsync_daemon import RsyncDaemon
 from manor.verwalter.images.store import ImageStore
 from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.render.deployer import Deployer
@@ -42,7 +41,7 @@ class ImageService:
 
     def __init__(self, node: Node, reports: Reports, peers: Peers, deployer: Deployer, options: Options) -> None:
         store, client = ImageStore(options, lambda: self.reporter), PeerClient(node, peers)
-        fetcher = Fetcher(node, client, store, options)
+        fetcher = Fetcher(node, client, store)
         self.receiver, self.releases = store.receiver, store.releases
         self._store, self._errors = store, node.errors
         self._lithos_master = Path(options.settings.lithos.master)
@@ -50,7 +49,6 @@ class ImageService:
         self._catch_up = CatchUp(node, reports, client, store, fetcher)
         self._collector = GarbageCollector(node, store, deployer, options)
         store.make_room = self._collector.make_room
-        self._rsync = RsyncDaemon(node, store, options)
         files = RequestFiles(options.settings.ingress.plan_path(options.storage_dir))
         self.assets = AssetKeeper(files.assets, node, client, store, self._read_virtual_ips)
 
@@ -72,10 +70,6 @@ class ImageService:
         """Adopt a new schedule."""
         self._store.scheduled = scheduled_images(envelope.data)
         self._store.changed.set()
-
-    async def share(self) -> None:
-        """Serve objects to other nodes, until cancelled."""
-        await self._rsync.run()
 
     async def run(self) -> None:
         """Catch up and collect garbage, periodically and after each new schedule or image, until cancelled."""
