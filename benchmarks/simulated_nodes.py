@@ -203,7 +203,7 @@ class SimulatedNode:
                 id=self.id,
                 hostname=self.name,
                 version=VERSION,
-                state_format=reports.STATE_FORMAT,
+                protocol=reports.PROTOCOL,
                 at=int(time.time() * 1000),
                 schedule=None if self.envelope is None else self.envelope.hash,
                 roles={name.partition("/")[0]: rendered for name in self.instances},

@@ -64,7 +64,7 @@ def check_deploy_rights(cluster, node, token, key):
     with pytest.raises(NotAuthorised):
         agent.get("/v1/backups/blog/data/20261224T180000Z.dump/0")
     search = 'grep -rlsF "$0" /etc/manor /var/lib/manor/backup* /var/lib/verwalter/*.json || true'
-    listing = """echo '{"operation": "list"}' | /usr/lib/manor/bin/python3 -Im manor.backup.on_node"""
+    listing = """echo '{"operation": "list"}' | /usr/lib/manor/bin/python3 -Im manor.cli.node_calls backup"""
     assert "/etc/manor/backup.json" in cluster.run(node, "sh", "-c", search, key)
     for account in ("nobody", "verwalter"):
         assert cluster.run(node, "runuser", "-u", account, "--", "sh", "-c", search, key) == ""

@@ -21,11 +21,6 @@ REQUESTS = {
     "list-stored": (protocol.ListStored(), {}),
     "status": (protocol.ReadStatus(), {}),
     "back-up": (protocol.BackUp(KEY, "s1"), {"volume": KEY, "set_id": "s1"}),
-    "stage": (
-        protocol.Stage(KEY, SNAPSHOT, "t1", may_defer=True),
-        {"volume": KEY, "snapshot": SNAPSHOT, "transfer": "t1", "may_defer": True},
-    ),
-    "mark-restored": (protocol.MarkRestored(KEY), {"volume": KEY}),
     "drill": (protocol.Drill(KEY), {"volume": KEY}),
     "measure": (protocol.Measure(SNAPSHOT, KEY), {"snapshot": SNAPSHOT, "volume": KEY}),
     "remove": (protocol.RemoveSnapshot(SNAPSHOT), {"snapshot": SNAPSHOT}),
@@ -43,7 +38,7 @@ REQUESTS = {
         (operation, field)
         for operation, (_, fields) in REQUESTS.items()
         for field in fields
-        if operation not in ("check", "catch-up", "measure") and field not in ("set_id", "transfer", "may_defer")
+        if operation not in ("check", "catch-up", "measure") and field not in ("set_id",)
     ],
 )
 def test_a_missing_field_is_an_error(operation, field):
@@ -61,10 +56,9 @@ def test_a_request_is_told_by_its_operation(operation):
     )
 
 
-@pytest.mark.parametrize("program", [["manor.cli.node_calls", "backup"], ["manor.backup.on_node"]], ids=" ".join)
-@pytest.mark.parametrize("operation", ["stage", "measure"])
-def test_a_node_refuses_it_in_one_line(program, operation):
-    request = msgspec.json.encode({"operation": operation, "transfer": "t1"} | {"volume": KEY * (operation == "stage")})
-    done = subprocess.run([sys.executable, "-m", *program], input=request, capture_output=True)
+@pytest.mark.parametrize("operation", ["remove", "measure"])
+def test_a_node_refuses_it_in_one_line(operation):
+    request = msgspec.json.encode({"operation": operation})
+    done = subprocess.run([sys.executable, "-m", "manor.cli.node_calls", "backup"], input=request, capture_output=True)
     [line] = done.stderr.decode().splitlines()
     assert (done.returncode, done.stdout) == (1, b"") and "`snapshot`" in line

@@ -40,7 +40,6 @@ def view(web=READY, other=None, request_ports=()):
         (node(OLD, 0), (), Cutover(nodes=["b"])),
         (node(OLD, 6, "unmanaged"), (), Cutover(nodes=["b"])),
         ({"report": None}, (), Cutover(nodes=["b"])),
-        (node(OLD, 0, prepared_images=None), (), Cutover(lingers=True)),
         (node(OLD), (80,), Cutover(lingers=True)),
         (node(OLD), (), None),
         (node(OLD, 6, "dead"), (80,), None),

@@ -74,7 +74,7 @@ def partition(run, step):
         run.require(response is not None, f"{home} no longer serves its copy")
         backup_steps.remove_abandoned_locks(run)
         request = json.dumps({"operation": "back-up", "volume": key})
-        script = 'echo "$0" | /usr/lib/manor/bin/python3 -Im manor.backup.on_node'
+        script = 'echo "$0" | /usr/lib/manor/bin/python3 -Im manor.cli.node_calls backup'
         response = json.loads(bed.nodes[home].run("sh", "-c", script, request))
         run.require(response["snapshots"], f"{home} took no backup: {response}")
     failure = f"no problem says that {home} has written to {key}"

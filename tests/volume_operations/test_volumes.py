@@ -1,4 +1,4 @@
-"""Moves and loads as a command carries them out for older nodes, with the real scheduler, rsync and tar."""
+"""A command's part of saves, loads and moves, with the real scheduler and tar."""
 
 import contextlib
 import gzip

@@ -31,7 +31,8 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
 class BackupConfig(msgspec.Struct, frozen=True, kw_only=True):
     repository: Repository
     cluster: str  # the id of the cluster record
-    repository_id: str = ""  # restic's; empty if an older manor has enabled backups
+    # This is restic's id. A config stored by 1.0.0 or earlier may have none.
+    repository_id: str = ""
     is_recreated: bool = False  # an earlier repository at this location, whose id is unknown, is gone
     schedule: str = "17 2 * * *"
     drill_schedule: str = "47 4 * * 0"

@@ -72,4 +72,5 @@ def _is_coming(key: str, set_id: str, facts: Facts) -> bool:
     if key in facts.statuses:
         return is_due(facts.statuses[key], facts.schedule, facts.now)
     backup = facts.pins[key].off_site
-    return backup is None or backup.set_id not in ("", set_id)  # an older node names no set
+    # A backup stored by 1.0.0 or earlier may name no set.
+    return backup is None or backup.set_id not in ("", set_id)

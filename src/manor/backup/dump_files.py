@@ -29,7 +29,7 @@ def read_blocks(dump: Path) -> Iterator[bytes]:
 
 
 def require_complete(dump: Path) -> None:
-    """Check a dump again before it is loaded: a disk may have damaged it, and older releases stored it unchecked."""
+    """Check a dump again before it is loaded: a disk may have damaged it, or 1.0.0 or earlier stored it unchecked."""
     check = DumpCheck()
     try:
         with dump.open("rb") as file:

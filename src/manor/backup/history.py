@@ -97,7 +97,8 @@ def _trace(
 def _own(snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None) -> list[BackupSnapshot]:
     """Return the backups of the volume as a node knows it, newest first."""
     own = [snapshot for snapshot in trace(snapshots, cluster, pin) if snapshot.cluster == cluster]
-    if pin is None or not pin.id:  # if an older leader has dropped an id, what came before that id is another volume
+    # A pin stored by 1.0.0 or earlier may have lost its id. What came before that id is another volume.
+    if pin is None or not pin.id:
         latest = max((age_order(snapshot) for snapshot in own if snapshot.volume_id), default=(0, 0, 0))
         own = [snapshot for snapshot in own if age_order(snapshot) > latest]
     own = [snapshot for snapshot in own if snapshot.volume_id == ("" if pin is None else pin.id)]

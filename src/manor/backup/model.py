@@ -66,7 +66,8 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
     consistent: int  # it cannot end before this position
     base_time: int = 0
     moment: int | None = None  # it has the commits up to this time; None: all
-    end: int = 0  # it has no WAL from this position on; an older client does not say
+    # It has no WAL from this position on.
+    end: int = 0
     settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
     settings_until: int | None = None  # they were last seen like that, if they changed unseen around the moment
     parent: Replay | None = None  # leads from the base to `redo`, where a restore has begun this stream's timeline
@@ -119,7 +120,8 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
     since: int = 0  # when its node first saw the volume
     restored: bool = False  # the volume's content came from an earlier backup
-    volume_id: str = ""  # this and the generation are those of the volume's pin; older releases record neither
+    # This and the generation are those of the pin. A backup stored by 1.0.0 or earlier may lack both.
+    volume_id: str = ""
     generation: int = 0
     origin: int = 0  # this and the next are those of its pin
     earlier_origins: tuple[int, ...] = ()
@@ -129,9 +131,11 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     has_tables: bool | None = None  # of a dump: whether the volume's database had any; None if unknown
     stale: bool = False  # set by `history.trace`
     spare: bool = False  # taken along with the next backup, by another method; restored only by its id
-    sequence: int = 0  # rises with each off-site backup of the volume, whatever the clock says; 0 in older releases
+    # It rises with each off-site backup, whatever the clock says. One stored by 1.0.0 or earlier may have 0.
+    sequence: int = 0
     dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
-    set_id: str = ""  # shared by the backups of a project that were taken together; older releases have none
+    # Backups that were taken together share it. One stored by 1.0.0 or earlier may have none.
+    set_id: str = ""
     logins: str = ""  # a digest of its service's login variables; empty if unknown
     login: str = ""  # the PostgreSQL user among them
     is_continuous: bool = False  # it is a base or an increment
@@ -144,11 +148,6 @@ class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     def reaches(self) -> int:
         """The moment that a restore of it gives."""
         return self.time if self.later_files is None else self.later_files.moment
-
-    @property
-    def needs_continuous_backups(self) -> bool:
-        """Whether only a node that knows them can restore it."""
-        return self.replay is not None or self.later_files is not None
 
     @property
     def is_whole_stream(self) -> bool:
@@ -217,7 +216,7 @@ class Target:
 
     @property
     def restore_command(self) -> RestoreCommand:
-        """How a dump is loaded. It is empty if none is declared, or the leader is too old to tell."""
+        """How a dump is loaded. It is empty if none is declared."""
         declared = (role.backup_restores.get(self.name) for role in self._roles().values())
         return next(filter(None, declared), RestoreCommand())
 

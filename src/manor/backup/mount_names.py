@@ -1,6 +1,6 @@
 """Match backups to the volume that their mounted path has now. No I/O.
 
-Older releases gave a directory one of two volume names, depending on the checkout. Its backups are one history.
+Up to 1.0.0, a directory got one of two volume names, depending on the checkout. Its backups are one history.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def find_renames(
     records = [*(snapshot.mount for snapshot in oldest_first if snapshot.mount), *mounts]
     latest = {record.path: record.volume for record in records}
     files = {record.path for record in records if record.is_file}
-    # A name has the words of its path, which is all that a deployment by an older client tells.
+    # A name has the words of its path, which is all that a release stored by 1.0.0 or earlier tells.
     unrecorded = {name.rpartition("-")[0].replace("-", separator) for name in used for separator in "-/_."}
     renames = {}
     for path in (latest.keys() | unrecorded) - files:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import sys
 from functools import partial
 from typing import Final, assert_never
-
-import msgspec
 
 from manor.backup import content_check, drill, logins, methods, protocol, restore, stored, take
 from manor.backup.config import Repository
@@ -15,7 +12,7 @@ from manor.backup.continuous import maintenance
 from manor.backup.continuous.jobs import Outcome, call_within
 from manor.backup.continuous.later_files import last_change
 from manor.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
-from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, DumpDeferred, failure_of
+from manor.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, failure_of
 from manor.backup.node import Node
 from manor.backup.protocol import BackupRequest, Response
 from manor.backup.repository_access import check_access
@@ -56,12 +53,6 @@ def perform(node: Node, request: BackupRequest) -> Response:
             return Response(unnamed=list(find_unnamed_data(node)))
         case protocol.BackUp(key, set_id):
             return Response() if methods.is_excluded(node.target(key)) else _back_up(node, key, set_id)
-        case protocol.Stage(key, snapshot, transfer):
-            may_defer = request.may_defer and node.config_file.exists()  # or no daemon runs that would load it
-            try:
-                restore.stage(node, snapshot, key, transfer, may_defer=may_defer)
-            except DumpDeferred:
-                return Response(deferred=True)
         case protocol.Drill(key):
             drill.run_drill(node, key, is_abandoned=is_output_closed)
             return Response(status=read_backup_status(node.status_file))
@@ -75,9 +66,6 @@ def perform(node: Node, request: BackupRequest) -> Response:
             return Response(doubt=content_check.check_staged(node.target(key)))
         case protocol.CheckUsed(key):
             return Response(doubt=_check_used(node, key))
-        case protocol.MarkRestored(key):
-            node.follow_pin(key, node.pin(key))
-            node.update_status(key, restored=True)
         case protocol.ListEnvBackups():
             return Response(env_backups=list_env_backups(node))
         case protocol.ReadEnvBackup(id):
@@ -158,16 +146,3 @@ def respond(request: BackupRequest) -> Response:
         return perform(Node(), request)
     except (ManorError, OSError) as error:
         return Response(failure=failure_of(error))
-
-
-def main() -> None:
-    """Respond to a request on standard input, for clients that predate `cli/node_calls.py`."""
-    try:
-        request = msgspec.json.decode(sys.stdin.buffer.read(), type=BackupRequest)
-    except msgspec.DecodeError as error:
-        sys.exit(str(error))
-    sys.stdout.buffer.write(msgspec.json.encode(respond(request)))
-
-
-if __name__ == "__main__":
-    main()

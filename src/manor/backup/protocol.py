@@ -1,18 +1,14 @@
-"""The messages between `manor backup` and `on_node.py`: a request for each operation, and their response.
-
-Older clients send the fields of all operations, and older nodes give those that are left out a default.
-"""
+"""The messages between `manor backup` and `on_node.py`: a request for each operation, and their response."""
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import msgspec
 
 from manor.backup.config import Repository
 from manor.backup.continuous.model import Listing
 from manor.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
-from manor.features import Feature
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.model.stored_env import EnvBackup, ProjectEnv
 from manor.model.views.protection import UnnamedData
@@ -20,7 +16,7 @@ from manor.volumes.space import Space
 
 
 class _Request(msgspec.Struct, frozen=True, tag_field="operation"):
-    needs: ClassVar[Feature] = Feature.BACKUPS
+    """A request, which is told from the others by its `operation`."""
 
 
 class _OnVolume(_Request, frozen=True):
@@ -55,22 +51,11 @@ class BackUp(_OnVolume, frozen=True, tag="back-up"):
     set_id: str = ""
 
 
-class Stage(_OnVolume, frozen=True, tag="stage"):
-    snapshot: BackupSnapshot
-    transfer: str
-    may_defer: bool = False  # a dump may wait for its service to be deployed
-
-
-class MarkRestored(_OnVolume, frozen=True, tag="mark-restored"):
-    """Record a restore that was made without an operation."""
-
-
 class Drill(_OnVolume, frozen=True, tag="drill"):
     """Try to restore the volume's newest backup."""
 
 
 class Measure(_Request, frozen=True, tag="measure"):
-    needs = Feature.BACKUP_TOOLS
     snapshot: BackupSnapshot | None = None
     volume: str = ""
 
@@ -80,48 +65,43 @@ class Measure(_Request, frozen=True, tag="measure"):
 
 
 class RemoveSnapshot(_Request, frozen=True, tag="remove"):
-    needs = Feature.BACKUP_TOOLS
     snapshot: BackupSnapshot
 
 
 class CheckUpload(_OnVolume, frozen=True, tag="check-upload"):
-    needs = Feature.CONTENT_CHECKS
+    """Find out whether the services would use the staged content."""
 
 
 class CheckUsed(_OnVolume, frozen=True, tag="check-used"):
-    needs = Feature.CONTENT_CHECKS
+    """Find out whether the services use the volume's new content."""
 
 
 class CatchUp(_Request, frozen=True, tag="catch-up"):
-    needs = Feature.CONTINUOUS_BACKUPS
     project: str = msgspec.field(default="", name="volume")  # or all
 
 
 class ReadNotes(_OnVolume, frozen=True, tag="notes"):
-    needs = Feature.CONTINUOUS_BACKUPS
+    """Return what a restore has noted about the logins."""
 
 
 class TryLogins(_Request, frozen=True, tag="try-logins"):
-    needs = Feature.CONTINUOUS_BACKUPS
     trial: LoginTrial
 
 
 class FindLastChange(_Request, frozen=True, tag="last-change"):
-    needs = Feature.EXACT_RESTORES
     snapshot: BackupSnapshot
 
 
 class ListEnvBackups(_Request, frozen=True, tag="list-env"):
-    needs = Feature.STORED_ENV
+    """List the backups of stored variables."""
 
 
 class ReadEnvBackup(_Request, frozen=True, tag="read-env"):
-    needs = Feature.STORED_ENV
     id: str
 
 
 BackupRequest = (
-    InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Stage | MarkRestored | Drill
+    InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Drill
     | Measure | RemoveSnapshot | CheckUpload | CheckUsed | CatchUp | ReadNotes | TryLogins | FindLastChange
     | ListEnvBackups | ReadEnvBackup | FindUnnamedData
 )  # fmt: skip
@@ -132,8 +112,8 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
     forbids_deletion: bool = False  # likewise: files can be written to the repository, but not deleted
     id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
-    is_continuous: bool = False  # after `check`: the node can take continuous backups
-    deferred: bool = False  # after `stage`
+    # See `model/protocol_1.py`.
+    is_continuous: bool = False
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
     snapshots: list[BackupSnapshot] = []
     restore_points: list[PublishedPoint] = []  # after `list`

@@ -85,7 +85,7 @@ _DAMAGE: Final = re.compile(
 
 
 class RepositoryDamaged(BackupFailed):
-    """Files of the repository are lost or changed. Older clients would reject a cause of its own."""
+    """Files of the repository are lost or changed."""
 
     is_loss = True
 

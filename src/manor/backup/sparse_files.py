@@ -55,7 +55,8 @@ def plan_download(restic: Restic, snapshot: BackupSnapshot) -> Download:
     whole = Download(needed_bytes=length, may_have_holes=False, length=length)
     if snapshot.is_dump:
         return whole
-    if snapshot.size is None:  # an older release has taken it
+    # A backup stored by 1.0.0 or earlier may have no size.
+    if snapshot.size is None:
         return replace(whole, may_have_holes=True)
     if length < 2 * snapshot.size + LARGE_BYTES:
         return replace(whole, may_have_holes=length > snapshot.size + _NOISE_BYTES)

@@ -163,7 +163,7 @@ def _take(node: Node, key: str, work: Path, set_id: str) -> BackupSnapshot:
 
 
 def _forget_spare(restic: Restic, snapshot_id: str) -> None:
-    """Forget the spare of a failed backup, which restic and older clients would take for the latest one."""
+    """Forget the spare of a failed backup, which restic would take for the latest one."""
     with contextlib.suppress(BackupFailed):  # the backup's own failure is reported
         restic.run_unlocking(["forget", snapshot_id])
 

@@ -94,6 +94,7 @@ class AlertsApi:
         listed = [
             {"id": id, "receiver": receiver.name, "deployments": id in announced} for id, receiver in self._receivers()
         ]
+        # See `model/protocol_1.py` for `can_announce`.
         return {"receivers": listed, "can_announce": True}
 
     async def test(self, request: Request) -> dict[str, Any]:

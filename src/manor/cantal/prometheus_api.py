@@ -257,18 +257,9 @@ class PrometheusApi:
         return await asyncio.to_thread(lambda: success(list(found)[: parse_limit(arguments)], warnings))
 
     async def _targets(self) -> tuple[list[TargetStatus], list[str]]:
-        now, timeout_s = self._now_ms(), self._query_timeout_s()
+        timeout_s = self._query_timeout_s()
         answers, missing = await self._cluster.collect(NodeRequest(kind="targets"), lambda _: True, timeout_s)
         targets = [target for answer in answers for target in msgspec.convert(answer, list[TargetStatus])]
-        if names := {one.name for one in missing}:  # older agents lack this request, but have the series `up`
-            outcome = await self._cluster.query(parse("up * 1"), Steps(now, now), timeout_s=timeout_s)
-            vector, missing = outcome.answer.value, outcome.missing
-            assert isinstance(vector, Vector)
-            targets += [
-                TargetStatus(labels, labels.get("target", ""), 0, 0, (now / 1000, 0), "" if up else "scrape failed", {})
-                for labels, up in zip(map(dict, vector.labels), vector.values[:, 0], strict=True)
-                if labels.get("instance") in names
-            ]
         return targets, self._warnings(missing)
 
     # -- the rest ------------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ class MountHistory:
         return volume in self._existing or volume in self._mounted
 
     def find(self, key: str) -> MountRecord | None:
-        """Return the record of a path's own volume. Older releases made none, and put the kind into the name."""
+        """Return the record of a path's own volume. Up to 1.0.0, the kind could be in its name instead."""
         names = [name for name in volume_names(key) if self.knows(name)]
         if not names:
             return None

@@ -28,7 +28,7 @@ _STEP: Final = "{ share: 25%, hold: 2m }"
 def add_update_options(release: Data, project: Project, diagnostics: Diagnostics) -> None:
     """Add the top-level `x-manor.update` to a release.
 
-    The watch is no part of `role`, in which an older leader would reject it.
+    The watch is stored beside `role`, not in it.
     """
     reader = _Reader(project, diagnostics)
     extension = reader.mapping(

@@ -12,7 +12,7 @@ The kinds are directory, symlink, executable and file, sorted by path as bytes. 
 file's content with its execute bit, named `SHA256` or `SHA256.x`.
 
 Version 2 appends `MODE UID:GID` where they are not the default. It is used only where they can matter (see
-`attributes.uses_attributes`). All other images keep version 1, their ids, and compatibility with older nodes.
+`attributes.uses_attributes`). All other images keep version 1, and so their ids.
 """
 
 from __future__ import annotations

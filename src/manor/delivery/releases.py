@@ -50,7 +50,7 @@ def encode_release(document: Mapping[str, Any]) -> bytes:
 
 
 def equivalent_encodings(document: Mapping[str, Any]) -> Iterator[bytes]:
-    """Yield a release's file, and then those without the parts that only an older node counts as its content."""
+    """Yield a release's file, and then those without the parts that a stored release may lack."""
     yield encode_release(document)
     for strip in (without_mounts, without_project_section):
         older = strip(document)
@@ -133,7 +133,7 @@ class Releases:
 
 
 def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the release as an older manor made it. The rest repeats its images, or only serves a first run."""
+    """Return the release as an earlier one is stored. The rest repeats its images, or only serves a first run."""
     stripped = copy.deepcopy(release)
     for processes in (stripped.get("daemons"), stripped.get("commands")):
         for process in processes.values() if isinstance(processes, dict) else ():

@@ -24,7 +24,8 @@ FailureCause = Literal[
 class BackupFailure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     cause: FailureCause
     text: str
-    is_loss: bool = False  # the repository lacks what was stored; older releases would reject a cause of its own
+    # The repository lacks what was stored.
+    is_loss: bool = False
 
 
 class Drill(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,12 +136,13 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     newest: dict[str, OffSiteBackup] = {}
     repository_since: int = 0  # earlier backups went to another repository
     voided: dict[str, int] = {}  # by volume: of its backups until this time, only one in `newest` is known to exist
-    due: dict[str, int | None] | None = None  # as in `NodeBackups`; None from an older node
+    # This is as in `NodeBackups`.
+    due: dict[str, int | None] | None = None
     continuous: dict[str, ContinuousBackup] = {}
     obstructed: list[str] = []  # the volumes with a `Continuity.obstacle`, whose text may name a project's files
     is_repository_local: bool = False
     is_window_unset: bool = False
-    is_enabled: bool = False  # an older node shows that only once something is `due`
+    is_enabled: bool = False
 
 
 def report_backups(backups: NodeBackups, volumes: Collection[str], now: int = 0) -> BackupReport:

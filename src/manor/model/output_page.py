@@ -69,7 +69,7 @@ class OutputPage(msgspec.Struct, frozen=True):
         more: the next page is available now.
         warnings: why lines may be missing or repeated.
         instances: all of the role's logs on this node.
-        filtered: absent from the responses of older nodes, which apply only `process`, `since` and `last`.
+        filtered: always true; see `protocol_1.py`.
     """
 
     lines: list[OutputLine]

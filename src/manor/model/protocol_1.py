@@ -2,6 +2,10 @@
 
 A leader or a command of 1.1.0 knows no protocol number. It reads a node's abilities from the values here, and takes a
 node without them for one of the first release. They never change.
+
+A command of 1.1.0 also reads constants in responses, and nothing else does: `filtered` of `OutputPage`, `packs` and
+`batches` in `delivery/receiver.py`, the route `/v1/delivery/formats`, `is_continuous` in `backup/protocol.py`,
+`can_announce` in `cantal/alerts_api.py`, and the two `knows_` fields in `provision/on_node.py`.
 """
 
 from __future__ import annotations

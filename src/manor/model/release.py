@@ -121,7 +121,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, dict=True):
-    """The content of a release. The defaults describe those of older clients, and an empty one is false."""
+    """The content of a release. The defaults describe one stored by 1.0.0 or earlier, and an empty one is false."""
 
     daemons: Mapping[str, ServiceRecord] = {}
     commands: Mapping[str, ServiceRecord] = {}
@@ -195,7 +195,7 @@ class ReleaseSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True,
 
     @property
     def max_wait_s(self) -> int:
-        """How long a connection may wait during a pause: not at all if an older manor made the release."""
+        """How long a connection may wait during a pause: not at all if the stored release predates pauses."""
         if self.pause_max_wait is not None:
             return self.pause_max_wait
         return MAX_WAIT_S if self.origin is not None and self.origin.holds_connections else 0

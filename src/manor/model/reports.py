@@ -22,8 +22,6 @@ from manor.volumes.unsaved import KilledServer
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 5  # docs/internals/formats.md says what each has added
-INGRESS_FORMAT: Final = 3  # 2 has routes in the long form, and 3 their `compress`
-STATE_FORMAT: Final = 2  # of the `roles.yaml` scheduler; 2 keeps unchanged daemons running across updates
 ENDED: Final = ("done", "failed", "unknown")  # the statuses of a job that no longer runs
 ARCHITECTURE_FACT: Final = "cpu_architecture"  # a key of `machine`
 _FAILED_STARTS_MAX: Final = 3
@@ -131,14 +129,18 @@ class NodeReport(ReportFields, msgspec.Struct, frozen=True, kw_only=True):
     default_sandbox: bool = False  # it accepts images for roles that have no sandbox file
     container_format: int = 1  # the newest CONTAINER_FORMAT that its lithos reads
     routes_generation: int = 0  # of the service map that its lithos has applied
-    ingress: IngressStatus | None = None  # None: the node is too old
-    network: NetworkStatus | None = None  # likewise, or its lithos does not run
-    prepared_images: list[str] | None = None  # of the service map's `upcoming_images`; None: its lithos is too old
-    data_observations: dict[str, DataObservation] | None = None  # by sandbox; None: likewise
-    backups: BackupReport | None = None  # None: the node is too old
-    volume_operations: dict[str, Progress] | None = None  # likewise, or it cannot run them
-    commands: dict[str, CommandContainer] | None = None  # by instance name; None: the node is too old
-    failed_deliveries: list[str] | None = None  # images as SANDBOX/NAME, and background tasks; None: likewise
+    ingress: IngressStatus | None = None
+    # These three are None while lithos does not run. Images are the service map's `upcoming_images`, and the
+    # observations are by sandbox.
+    network: NetworkStatus | None = None
+    prepared_images: list[str] | None = None
+    data_observations: dict[str, DataObservation] | None = None
+    backups: BackupReport | None = None
+    volume_operations: dict[str, Progress] | None = None
+    # The running jobs and one-off containers, by instance name.
+    commands: dict[str, CommandContainer] | None = None
+    # Images as SANDBOX/NAME, and background tasks.
+    failed_deliveries: list[str] | None = None
     supervisor_stopped: bool = False  # lithos is installed, but does not run
     boot_id: str = ""
     reboot_pending: bool = False  # an update, such as of the kernel, is not in effect yet
@@ -162,7 +164,7 @@ class NodeReport(ReportFields, msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def architecture(self) -> str:
-        """The CPU architecture, as images name it. It is empty for an older node."""
+        """The CPU architecture, as images name it."""
         return str(self.machine.get(ARCHITECTURE_FACT) or "")
 
 
@@ -176,10 +178,7 @@ class InputReport(NodeReport, frozen=True, kw_only=True):
     hostname: str = ""
     at: int = 0
     protocol: int = PROTOCOL
-    state_format: int = STATE_FORMAT
     container_format: int = CONTAINER_FORMAT
-    volume_operations: dict[str, Progress] | None = msgspec.field(default_factory=dict)
-    boot_id: str = "unknown"
 
 
 def machine_problem(machine: Mapping[str, Any]) -> str | None:

@@ -2,7 +2,7 @@
 
 The OpenAPI document and the web UI's types are generated from these structs: after a change, run
 `scripts/generate_api_types.py`. Times are milliseconds since 1970. The server sends every field; defaults let a client
-decode the responses of older nodes, so a new field needs one.
+decode the responses of the previous release, so a new field needs one.
 """
 
 from enum import StrEnum
@@ -289,7 +289,7 @@ class Update(Struct, frozen=True, kw_only=True):
 
     @property
     def phase(self) -> Phase:
-        """The reported phase. With an older node or a custom scheduler, only the direction is known."""
+        """The reported phase. With a custom scheduler, only the direction is known."""
         by_direction = Phase.REVERTING if self.direction == "backward" else Phase.PROGRESSING
         return next((phase for phase in Phase if phase == self.reported_phase), by_direction)
 
@@ -348,7 +348,8 @@ class Cutover(Struct, frozen=True, kw_only=True):
     """Why a new connection or task may still reach an instance that is no longer scheduled."""
 
     nodes: list[str] = []  # that have not applied the current service map
-    lingers: bool = False  # for some seconds after that: the ingress reuses connections, or a node is too old to tell
+    # It lasts for some seconds after that, because the ingress reuses connections.
+    lingers: bool = False
     workers: list[str] = []  # daemons whose old instances take work without connections, and have yet to exit
 
 
@@ -474,7 +475,7 @@ class CertificateInfo(Struct, frozen=True, kw_only=True):
     due_since: int | None = None
     retry_at: int | None = None
     error: str | None = None
-    checksum: int | None = None  # of the chain; None from an older release
+    checksum: int | None = None  # of the chain, if there is one
 
 
 # Schedules and decisions

@@ -114,10 +114,7 @@ def encode(envelope: Envelope) -> bytes:
 
 
 def as_patch(envelope: Envelope, base: Envelope) -> dict[str, Any]:
-    """Return the envelope with a `patch` from `base` in place of `data`, and `nulls`: the paths that it cannot set.
-
-    An older receiver ignores `nulls`, finds that the hash differs, and downloads the whole schedule.
-    """
+    """Return the envelope with a `patch` from `base` in place of `data`, and `nulls`: the paths that it cannot set."""
     document = msgspec.structs.asdict(envelope)
     document["patch"] = patch_between(base.data, document.pop("data"))
     if nulls := list(_null_paths(document["patch"], envelope.data, ())):

@@ -109,7 +109,7 @@ class ServicePart(Struct, frozen=True, kw_only=True):
 class NetworkPart(Struct, frozen=True, kw_only=True):
     """What commands read of `network`. `network/service_map.py` explains the fields, and validates them for lithos."""
 
-    generation: int | None = None  # None: no instance was ever taken out of use, or the leader is too old
+    generation: int | None = None  # None: no instance was ever taken out of use
     confirmed_generation: int = 0
     services: dict[str, ServicePart] = {}  # by `ROLE/DAEMON`
     errors: dict[str, str] = {}  # service -> why it is not served as declared

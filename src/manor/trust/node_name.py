@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Final
 
 SETUP_OPTIONS: Final = "/etc/manor/setup.json"
-NAME_OWNER: Final = "/etc/manor/node.id"  # the machine id that setup saw; older releases did not write it
+# This has the machine id that setup saw. A node set up by 1.0.0 or earlier may lack it.
+NAME_OWNER: Final = "/etc/manor/node.id"
 
 
 def node_name(root: Path = Path("/")) -> str:

@@ -40,7 +40,7 @@ PERMISSIONS: Final[Mapping[str, frozenset[str]]] = {
 }
 
 CLUSTER: Final = "_cluster"  # the role of actions on nodes and volumes
-# An entry of `roles-allowed`, not a key of its own: older releases reject unknown keys, but keep and forward this.
+# Token files store this as an entry of `roles-allowed`, not as a key of its own.
 DELETE_VOLUMES: Final = "_delete-volumes"
 
 SECRET_BYTES: Final = 32
@@ -167,7 +167,7 @@ def make_token(
 
     Args:
         ttl: seconds until it expires; None for a token that never does.
-        limit_reads: it reads only the logs of `roles_allowed`. Older nodes reject a file with such an entry.
+        limit_reads: it reads only the logs of `roles_allowed`.
     """
     token = f"{name}.{secrets.token_urlsafe(SECRET_BYTES)}"
     fields = {"name": name, "role": role, "hash": _hash(token, SCRYPT_N, secrets.token_bytes(SALT_BYTES))}

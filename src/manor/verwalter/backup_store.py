@@ -62,7 +62,8 @@ class BackupStore:
         peer = next((id for id in members.responsive if members.members[id].hostname == job.source), None)
         if peer is None or (address := self._node.api_address(peer)) is None:
             raise ManorError(f"{job.source} is unreachable")
-        check = DumpCheck()  # an older node has stored it unchecked
+        # A dump stored by 1.0.0 or earlier may be unchecked.
+        check = DumpCheck()
         while True:
             name = f"{sandbox}/{job.volume}/{job.file}/{into.tell()}"
             try:

@@ -91,6 +91,7 @@ class EnvReplica(MergingReplica[ClusterEnv]):
                 try:
                     await self.synchronise()
                     asked = cluster
-                except ReplicationFailed:  # a read or write reports it. Older nodes log each attempt.
+                except ReplicationFailed:
+                    # A read or a write reports the failure.
                     await asyncio.sleep(_RETRY_S)
             await asyncio.sleep(_TICK_S)

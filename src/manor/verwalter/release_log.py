@@ -124,7 +124,7 @@ class ReleaseLog:
     async def _fetch(self, peers: Peers, peer: str, address: str) -> None:
         path = f"{PATH}?unless={self.digest()}"
         async with asyncio.timeout(SYNC_WITHIN_S), peers.request("GET", address, path, to=peer) as response:
-            if response.status == 200:  # an older node has no log
+            if response.status == 200:
                 self.add(msgspec.json.decode(await response.read(), type=list[Entry]))
 
 

@@ -1,6 +1,6 @@
 """Find this node's volumes through lithos' configuration, and serve the `volume` node call.
 
-Older clients run this file by name, and `features.py` probes for it.
+The workers of a move run this file by name.
 """
 
 from __future__ import annotations
@@ -85,17 +85,13 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
         "send": lambda volume: volume.send(final=False),
         "send-final": lambda volume: volume.send(final=True),
         "send-in-place": lambda volume: volume.send(final=True, in_place=True),
-        "staged-links": Volume.staged_links,
         "staged-surprise": Volume.staged_surprise,
         "staged-transfer": Volume.staged_transfer,
         "receive": lambda volume: volume.receive(request.transfer),
         "extract": lambda volume: volume.extract(request.transfer, gzip=False),
         "extract-gzip": lambda volume: volume.extract(request.transfer, gzip=True),
-        "activate": lambda volume: volume.activate(request.transfer),
         "keep-shipped": Volume.keep_shipped,
-        "retire": Volume.retire,
         "reinstate": Volume.reinstate,
-        "discard-retired": Volume.discard_retired,
         "remove": lambda volume: _remove_copy(volume, master, request.volume),
         "remove-earlier-content": Volume.remove_earlier_content,
         "remove-with-images": lambda _: delete_volume(master, request.volume),
@@ -106,7 +102,7 @@ def respond(request: VolumeRequest, master: Path = Path(lithos.DEFAULT_MASTER_CO
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one volume operation from the command line, for clients that predate `cli/node_calls.py`."""
+    """Run one volume operation from the command line, as one end of a move's rsync."""
     parser = argparse.ArgumentParser(description="The node's side of `manor volumes`.")
     parser.add_argument("--master", type=Path, default=lithos.DEFAULT_MASTER_CONFIG, help="lithos' master config")
     parser.add_argument("operation", choices=get_args(FileOperation), help="see the methods of `Volume`")

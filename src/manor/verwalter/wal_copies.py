@@ -63,7 +63,7 @@ class WalCopies:
                 status = response.status
         except (aiohttp.ClientError, TimeoutError, OSError):
             status = 503
-        if status not in (200, 409):  # it may be too old, or lack space
+        if status not in (200, 409):
             self._failed_at[peer] = time.monotonic()
         if status != 200:
             raise HttpProblem(503, f"{hostname} has not stored the WAL")

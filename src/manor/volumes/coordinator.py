@@ -60,7 +60,7 @@ class Coordinator:
         return self.operations[id].phase in (Phase.ABORTING, Phase.FAILED)
 
     def renew_leases(self) -> None:
-        """Extend the locks of all operations. A lease expires only under an older leader, which drops the operation."""
+        """Extend the locks of all operations."""
         for key, pin in self.pins.items():
             if pin.lock is None or pin.lock.id not in self.operations:
                 continue

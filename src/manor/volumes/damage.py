@@ -1,7 +1,7 @@
 """Damage to a replicated volume, and when its data may be given up.
 
 Damage is what a node has observed in the image while Ceph responded. A failure to attach is not: the image may be
-locked by a node that still serves it. An older node reports no damage, so its volume counts as intact.
+locked by a node that still serves it.
 """
 
 from __future__ import annotations

@@ -166,7 +166,7 @@ class _Change(msgspec.Struct, frozen=True):
                 yield self._hazard(HazardKind.UNMOUNTED, service, volume, consequence, "keep that mount")
 
     def _may_be_unrecorded(self, old: ServiceMounts, new: ServiceMounts, path: str) -> bool:
-        """Return whether both may mount one host directory here. A release of an older manor does not list those."""
+        """Return whether both may mount one host directory here. A release of 1.0.0 or earlier lists none."""
         if path in new.paths_of(HOST) and path not in old.by_path:
             return any(path in mount.covered for mount in old.by_path.values())
         return self.is_rollback and path in old.paths_of(HOST) and path not in new.by_path

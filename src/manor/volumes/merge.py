@@ -33,7 +33,8 @@ def _latest(pins: Sequence[VolumePin]) -> VolumePin:
     """
     pins = [pin for pin in pins if pin.state is not State.CHOSEN] or pins
     last_epoch = max(pin.epoch for pin in pins)
-    current = [pin for pin in pins if pin.epoch in (0, last_epoch)]  # an older release records no epoch
+    # A pin stored by 1.0.0 or earlier may have no epoch.
+    current = [pin for pin in pins if pin.epoch in (0, last_epoch)]
     winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, not pin.swap, pin.host))
     if winner.swap:  # an earlier leader may have seen more of the same operation
         swapped = (pin for pin in pins if pin.epoch and pin.generation == winner.generation and not pin.swap)

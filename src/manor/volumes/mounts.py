@@ -32,7 +32,8 @@ class ServiceMounts(msgspec.Struct, frozen=True):
 
     volumes: frozenset[str]
     shipped: frozenset[str]  # those that start with the release's files
-    by_path: Mapping[str, VolumeMount]  # empty in a release that an older manor made
+    # It may be empty in a release stored by 1.0.0 or earlier.
+    by_path: Mapping[str, VolumeMount]
     per_node: frozenset[str] = frozenset()  # those among the `unpinned_volumes` of its release
 
     @classmethod

@@ -71,7 +71,8 @@ class Operation(_Record, frozen=True, kw_only=True):
     steps: list[Step]
     request: str = ""  # a digest, by which a repeated command finds its operation
     chosen_backups: dict[str, int] = {}  # volume -> the time of the backup that becomes its restore point
-    mounts: dict[str, MountRecord] = {}  # by volume, from its backup; an older leader drops them
+    # The records are by volume, and come from its backup.
+    mounts: dict[str, MountRecord] = {}
     releases: dict[str, str] = {}  # likewise; see `Fill`
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0

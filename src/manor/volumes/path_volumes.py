@@ -10,7 +10,7 @@ import re
 def volume_for(key: str, *, shipped: bool = False) -> str:
     """Return the name of a path's volume. The digest keeps `./a/b`, `./a-b` and a declared volume `a-b` apart.
 
-    The name with `shipped` is that of a single file. Older releases also gave it to directories that were files.
+    The name with `shipped` is that of a single file. Up to 1.0.0, directories of files could get it too.
     """
     words = "-".join(re.findall("[A-Za-z0-9]+", key))[:50] or ("project" if shipped else "data")
     digest = hashlib.sha256(os.fsencode(f"{key}\0shipped" if shipped else key))

@@ -46,7 +46,8 @@ class OffSiteBackup(_Record, frozen=True, kw_only=True):
     ts: int
     volume_id: str = ""
     drill_passed: bool | None = None  # the volume's last drill, which may have used an earlier backup
-    generation: int = 0  # older releases have none of these four
+    # A record stored by 1.0.0 or earlier may lack these four.
+    generation: int = 0
     set_id: str = ""
     has_database: bool = False
     is_manual: bool = False  # it is a dump that `manor backup restore` would refuse, so it must be loaded by hand
@@ -103,8 +104,8 @@ class Fill(_Record, frozen=True, kw_only=True):
 class VolumePin(_Record, frozen=True, kw_only=True):
     """The identity, node and state of a named volume.
 
-    The state is stored as flags, which every release reads: an older leader discards all pins if it meets an
-    unknown enum value. It also drops the fields from `id` on, so their defaults mean "unknown".
+    The state is stored as flags, because the previous release's leader discards all pins if it meets an unknown enum
+    value. A pin stored by 1.0.0 or earlier may lack the fields from `id` on, so their defaults mean "unknown".
     """
 
     host: str
@@ -117,7 +118,8 @@ class VolumePin(_Record, frozen=True, kw_only=True):
     empty_on: list[str] = []  # nodes that had no copy after the last possible write
     lock: VolumeLock | None = None
     backups: list[StoredBackup] = []  # the newest, then the newest on a second node if that is another
-    id: str = ""  # new at each creation; empty if an older release created it
+    # Each creation gives a new id. A pin stored by 1.0.0 or earlier may have none.
+    id: str = ""
     created_ts: int = 0  # its first generation
     arrivals: list[Arrival] = []  # the latest ones
     epoch: int = 0  # of the leader that began this generation
@@ -141,7 +143,7 @@ class VolumePin(_Record, frozen=True, kw_only=True):
         """Return a number that rises at each creation, move, restore and promotion, whatever the clocks say.
 
         It is a hybrid logical clock: the time of the change, or one more than before if that is greater. Unlike a
-        counter, it survives an older leader and the loss of the newest schedules.
+        counter, it survives the loss of the newest schedules.
         """
         return self.ts
 

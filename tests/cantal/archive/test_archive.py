@@ -268,7 +268,7 @@ def test_a_cluster_query_names_the_nodes_whose_part_is_missing(tmp_path):
     assert result.value.values[0] == pytest.approx([10, 15])
     assert list(result.notes.warnings) == [
         "removed is down or was removed, so its part of this period is missing",
-        "old has only recent metrics: it runs an older version, or its archive is off",
+        "old has only recent metrics, because its archive is off",
     ]
     assert not asyncio.run(query(5)).notes.warnings
 

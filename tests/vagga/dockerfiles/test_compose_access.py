@@ -3,9 +3,8 @@
 import json
 import os
 import subprocess
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
-import msgspec
 import pytest
 
 from manor.compose.build_access import build_credentials
@@ -16,8 +15,6 @@ from manor.compose.parser.model import Diagnostics
 from manor.compose.service import Service
 from manor.compose.yaml_output import dump
 from manor.config.errors import ManorError
-from manor.delivery.build_protocol import Reply
-from manor.deployment.assemble import node_build
 from manor.deployment.assemble.build_context import BuildContext, describe_file
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.file_digests import ProjectFiles
@@ -139,26 +136,6 @@ def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(pro
     [[step]] = (container["setup"] for container in containers.values())
     assert step.value["path"] == "app/dockerfile"
     assert image_sources(step, project.root) == [Source("docker://r.test/a", None)]
-
-
-def test_a_node_that_would_drop_dotenv_is_not_used_and_never_sees_it(project):
-    project.write("app/Dockerfile", "FROM scratch\n")
-    project.write("app/.env", "TOKEN=secret")
-    project.write("compose.yaml", "services: { web: { build: app } }")
-    compose, containers, _ = compile_project(project)
-    deployment = Mock(project=compose, root=project.root, vagga_file=project.home / "vagga.yaml", pinned_names=[])
-    deployment.native.containers = containers
-    agent = Mock()
-    agent.get.return_value.machine = "x86_64"
-    agent.send.return_value.id = "1"
-    agent.ask.return_value.body = msgspec.msgpack.encode(Reply(takes_pins=True))
-    deployment.restricted_to = None
-    with patch.object(node_build, "choose_node", return_value="node1"):
-        build = node_build.NodeBuild(agent, deployment, Mock())
-    with pytest.raises(ManorError, match=r"too old to build with app/\.env.*run `manor setup`"):
-        build.build(Mock(), refresh=False)
-    sent = b"".join(call.args[2] for call in agent.ask.call_args_list)
-    assert (b"app/Dockerfile" in sent, b".env" in sent) == (True, False)
 
 
 def test_docker_gets_no_context_that_would_drop_a_stage(project):

@@ -56,7 +56,7 @@ def test_a_client_waits_in_the_daemon(tmp_path, monkeypatch):
         assert [cluster.ask("alpha", f"next-schedule?timeout={bad}")[0] for bad in ("x", "-1", "10001")] == [400] * 3
 
 
-def test_a_client_names_the_schedule_that_it_saw_and_polls_an_older_node(monkeypatch):
+def test_a_client_names_the_schedule_that_it_saw_and_polls_after_a_refusal(monkeypatch):
     paths, pauses = [], []
 
     def get(_client, path, into):

@@ -73,13 +73,11 @@ def test_a_release_opts_out():
     assert all(spread(round) == {"n1": 2} for round in play.rounds(10))
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_an_instance_that_may_write_to_the_host_stays(is_old):
+def test_an_instance_that_may_write_to_the_host_stays():
     def edit(document):
         report = document["nodes"]["n1"]["report"]
-        report["boot_id"] = "" if is_old else "1"
         for instance in report["instances"].values():
-            instance["writes_to_host"] = not is_old
+            instance["writes_to_host"] = True
 
     play = crowded(site(2))
     edit_input(play, edit)

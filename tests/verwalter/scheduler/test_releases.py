@@ -16,7 +16,6 @@ from tests.verwalter.scheduler.simulated_cluster import (
     settle,
     simulate,
     site,
-    total,
 )
 
 DECLARATION = {
@@ -202,13 +201,6 @@ def test_instances_that_started_ahead_and_keep_crashing_replace_nothing(play):
         for _, instance in new if len(new) == 3 else ():
             instance.ready_at = float("inf")
     assert most == 3 and images(play) == {"web.1"} and list(role(play.round())["failed_versions"]) == ["v2"]
-
-
-def test_while_a_node_is_outdated_entries_are_named_after_their_slot(play):
-    edit_input(play, lambda document: document["nodes"]["n3"]["report"].update(state_format=1))
-    settle(play)
-    deploy(play, "v2", web="web.2")
-    assert total(settle(play), "-b") == 4
 
 
 def test_a_node_that_missed_an_upgrade_gets_nothing_that_it_cannot_read(play):
@@ -534,22 +526,6 @@ def test_a_per_node_daemon_does_not_unpin_the_volume_of_another(play, disks):
     play.machines["n2"].instances.clear()
     after(play, 2)
     assert disks == {"n1": set(), "n2": {"data"}, "n3": set()}
-
-
-@pytest.mark.parametrize("cause", ["runs an older manor", "does not respond"])
-def test_a_stale_copy_on_a_third_node_prevents_a_move_only_if_an_older_release_may_lead(play, disks, cause):
-    def change(document):
-        node = document["nodes"]["n2" if cause == "runs an older manor" else "n4"] = dict(document["nodes"]["n2"])
-        node["report"] = node["report"] | {"volume_operations": None} if cause == "runs an older manor" else None
-
-    settle(play)
-    disks["n3"].add("data")
-    response = volume_action(play, "check_volume_move", node="n1")
-    assert response["volumes"] == response["message"].split() == ["site/data"]
-    edit_input(play, change)
-    error = volume_action(play, "check_volume_move", node="n1")["error"]
-    assert error.startswith("n3 has a stale copy") and cause in error
-    assert volume_action(play, "check_volume_move", node="n2")["ok"], "repeating a completed move changes nothing"
 
 
 def test_a_move_does_not_end_on_the_stale_copy_of_a_third_node(play, disks):

@@ -62,7 +62,6 @@ export function VolumeTable({ name, project: { volumes, role } }: { name: string
   )
 }
 
-/** A leader with an older manor does not tell it. */
 export function Protection({ volume }: { volume: VolumeInfo }) {
   const level = volume.protection?.level
   if (!level) return <span class="soft">unknown</span>
@@ -136,7 +135,7 @@ function NextBackups({ volume, stored }: { volume: VolumeInfo; stored?: number |
   )
 }
 
-/** A node that is dead, or runs an older manor, tells no size. */
+/** A node that is dead tells no size. */
 function Size({ project, volume, node }: { project: string; volume: string; node?: string | null }) {
   const { data = {}, error } = useLive(node ? api.volumeSizes(project, node) : null)
   if (error !== undefined)

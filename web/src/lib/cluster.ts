@@ -8,7 +8,7 @@ export const isKind = (problem: Problem, ...kinds: Kind[]): boolean => (kinds as
 
 export const keyOf = ({ kind, role, subject }: ProblemKey): string => JSON.stringify([kind, role, subject])
 
-/** One entry for each incident, as the server has linked them. An older one links none. */
+/** One entry for each incident, as the server has linked them. */
 export function groupProblems(problems: Problem[]): { lead: Problem; parts: Problem[] }[] {
   const keys = new Set(problems.map(keyOf))
   const byLead = Map.groupBy(problems, ({ part_of }) => (part_of && keys.has(keyOf(part_of)) ? keyOf(part_of) : null))

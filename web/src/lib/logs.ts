@@ -44,17 +44,6 @@ function paramsOf({ role, range, service, instance, text, context }: LogQuery): 
   }
 }
 
-/** An older node ignores most filters, so they are applied here to the lines that it sent. */
-function filtered(page: OutputPage, { instance, text, range }: LogQuery): OutputPage {
-  if (page.filtered || !(instance || text || range.to)) return page
-  const matches = (line: OutputLine) =>
-    (!instance || `/${line.instance}`.endsWith(`/${instance}`)) &&
-    line.at <= (range.to ?? Infinity) &&
-    line.text.toLowerCase().includes(text?.toLowerCase() ?? "")
-  const warnings = ["it runs an older manor, so only its last lines were searched"]
-  return { ...page, lines: page.lines.filter(matches), warnings }
-}
-
 /** Works through the queue, a few nodes at a time, until it is empty or `goOn` says no. */
 async function drain(queue: string[], goOn: () => boolean, work: (node: string) => Promise<void>): Promise<void> {
   const worker = async () => {
@@ -87,10 +76,7 @@ export class LogFollower {
     const fetchNode = async (node: string) => {
       try {
         const signal = AbortSignal.any([stop, AbortSignal.timeout(NODE_TIMEOUT_MS)])
-        const page = filtered(
-          await readerOf(this.query)({ ...this.params, node, after: this.cursors.get(node) }, signal),
-          this.query,
-        )
+        const page = await readerOf(this.query)({ ...this.params, node, after: this.cursors.get(node) }, signal)
         this.cursors.set(node, page.next)
         this.errors.delete(node)
         if (page.warnings?.length) this.warnings.set(node, page.warnings.join("; "))
@@ -128,11 +114,10 @@ export async function exportLog(query: LogQuery): Promise<string> {
     try {
       let page: OutputPage | undefined
       do {
-        page = filtered(await readerOf(query)({ ...params, node, after: page?.next }), query)
+        page = await readerOf(query)({ ...params, node, after: page?.next })
         for (const { at, instance, text } of page.lines)
           lines.push({ at, text: `${new Date(at).toISOString()} ${node} ${instance} | ${readable(text)}\n` })
         for (const warning of page.warnings ?? []) notes.add(`${node}: ${warning}`)
-        if (!page.filtered) notes.add(`${node}: it runs an older manor, which sends at most 10,000 lines`)
       } while (page.more && hasRoom())
     } catch (error) {
       notes.add(`${node}: ${(error as Error).message}`)

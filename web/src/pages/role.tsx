@@ -101,7 +101,7 @@ function Instances({ name, instances }: Props) {
 }
 
 function Jobs({ name, role }: Omit<Props, "instances">) {
-  const jobs = Object.entries(role.jobs ?? {}) // an older leader sends none
+  const jobs = Object.entries(role.jobs ?? {})
   if (jobs.length === 0) return null
   return (
     <section aria-labelledby="jobs">

@@ -89,7 +89,7 @@ def read_added_receivers(file: Path) -> dict[str, Receiver]:
 
 
 class _Subscription(msgspec.Struct):
-    """Not a field of `Receiver`: older agents would compute other keys, and send every alert a second time."""
+    """Not a field of `Receiver`: the keys of stored logs would change, and every alert be sent again."""
 
     deployments: bool = False
 

@@ -330,7 +330,7 @@ class Cluster:
                 raise CorruptData(answer.answer.error[1])  # a node's timeout is not a query error
             self.counts["success"] += 1
             if question.needs_archive and not answer.answer.has_archive:
-                text = f"{member.name} has only recent metrics: it runs an older version, or its archive is off"
+                text = f"{member.name} has only recent metrics, because its archive is off"
                 warnings = (*answer.answer.warnings, text)
                 return replace(answer, answer=msgspec.structs.replace(answer.answer, warnings=warnings))
             return answer

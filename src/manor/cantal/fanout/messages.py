@@ -52,7 +52,7 @@ class NodeRequest(msgspec.Struct, frozen=True, kw_only=True):
     relay: tuple[str, ...] = ()  # ids of members to forward the request to
     limit: int = 0
     version: int = VERSION
-    # With `series`: only this label's values are needed, or with "" only label names. Older agents return everything.
+    # With `series`: only this label's values are needed, or with "" only label names.
     label: str | None = None
     payload: bytes = b""  # of `alerts`
     needs_archive: bool = False  # the query reaches further back than raw samples do
@@ -86,7 +86,7 @@ class NodeResponse(msgspec.Struct, frozen=True, kw_only=True):
     warnings: tuple[str, ...] = ()
     infos: tuple[str, ...] = ()
     error: tuple[str, str] | None = None  # type and text
-    has_archive: bool = False  # older agents have none
+    has_archive: bool = False
 
 
 class TargetStatus(msgspec.Struct, frozen=True):

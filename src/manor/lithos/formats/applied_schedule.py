@@ -35,7 +35,8 @@ class AppliedSchedule(msgspec.Struct, frozen=True, kw_only=True):
     applied: tuple[str, ...] = ()
     pending: tuple[str, ...] = ()  # not rendered yet in that boot, or without success
     daemons: dict[str, dict[str, ScheduledDaemon]] = {}  # of the pending sandboxes, where that is known
-    generations: dict[str, int] | None = None  # of the volumes that it gives this node; None from an older release
+    # These are of the volumes that it gives this node. A file stored by 1.0.0 or earlier may lack them.
+    generations: dict[str, int] | None = None
 
     def confirms(self, sandbox: str, boot_id: str) -> bool:
         """Return whether the sandbox's processes file is current in this boot.

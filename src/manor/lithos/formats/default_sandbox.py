@@ -18,7 +18,8 @@ class DefaultSandbox(msgspec.Struct, frozen=True, kw_only=True):
     public_key: str | None = None  # an age recipient
     own_sandboxes: list[str] = []  # those that have a file
     allowances: dict[str, Allowances] = {}  # of those whose file is valid
-    set_id: bool = False  # `config` leaves out `allow-set-id`, which an older client would reject
+    # `config` leaves out `allow-set-id`.
+    set_id: bool = False
 
     def parse_config(self) -> SandboxConfig | None:
         """Return the parsed sandbox, or None if there is none. Raises ConfigError."""

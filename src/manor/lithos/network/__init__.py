@@ -10,8 +10,7 @@ Design decisions:
 - Node ports belong to services, not instances. A node then hides its own restarts from the cluster, and a stale map
   cannot lead to another project.
 - Policy is keyed by link group, not address. Another container of a sandbox starts without running `nft`.
-- Declared ports do not use the overlay network. They work with older nodes, and with containers that started before it
-  existed.
+- Declared ports do not use the overlay network. They work with containers that started before it existed.
 - Overlay addresses follow from the instance's name. A restart needs no new map, and an address goes to another project
   only if no other is free.
 - Service names are in `/etc/hosts` too. Virtual IPs never change, so most lookups need no server.

@@ -1,7 +1,7 @@
 """The overlay network: each node has a subnet, and a VXLAN tunnel joins the subnets.
 
 Only containers with `networks` get an address there. Other routed containers keep node-local addresses, so nodes
-without such containers, and older nodes, need no tunnel.
+without such containers need no tunnel.
 """
 
 from __future__ import annotations

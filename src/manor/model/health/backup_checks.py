@@ -30,7 +30,7 @@ def check_backups(snapshot: HealthSnapshot) -> Iterator[Problem]:
 
 
 def _judges_itself(node: NodeInfo | None) -> bool:
-    """Return whether the node already reports a backup problem, or is too old to report its backups."""
+    """Return whether the node already reports a backup problem, or reports no backups at all."""
     if node is None or node.report is None or node.state != "alive":
         return False
     return node.report.backups is None or "backup" in node.errors

@@ -40,13 +40,14 @@ def check_clocks(snapshot: HealthSnapshot) -> Iterator[Problem]:
 
 
 def _offsets_ms(snapshot: HealthSnapshot) -> dict[str, int]:
-    """Return how far each living node's clock is ahead of the leader's. An older node may show it only in metrics."""
+    """Return how far each living node's clock is ahead of the leader's. A silent verwalter's shows only in metrics."""
     alive = {host: node for host, node in snapshot.nodes.items() if node.state == "alive"}
     known = snapshot.clock_offsets_ms
     offsets = {host: known[node.id] for host, node in alive.items() if node.id in known}
     if not snapshot.from_leader:
         return offsets
-    if not snapshot.heard_clocks:  # a command judges an older leader, and knows only large offsets
+    # Without election packets only large offsets are known, so the other clocks count as right.
+    if not snapshot.heard_clocks:
         offsets = dict.fromkeys(alive, 0) | offsets
     unmeasured = {node.name: host for host, node in alive.items() if node.id not in snapshot.heard_clocks}
     for reading in snapshot.usage.readings.get("clock", []):

@@ -1,7 +1,7 @@
 """Track instances over time to detect crash loops and slow starts. Pure.
 
 A single report cannot show a crash loop: between two crashes the instance may be `ready`. Each node marks its own
-instances, so all views agree and a change of leader loses nothing. The leader also tracks them, for older nodes.
+instances, so all views agree and a change of leader loses nothing. The leader also tracks them.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ def check_networks(snapshot: HealthSnapshot) -> Iterator[Problem]:
 def _broken(snapshot: HealthSnapshot, networks: Mapping[str, NetworkStatus]) -> Iterator[Problem]:
     """Yield a problem if the service network fails on any node.
 
-    A peer that is down, or too old to report on its network, is not expected to respond.
+    A peer that is down, or does not report on its network, is not expected to respond.
     """
     errors = {}
     for host, network in networks.items():

@@ -36,7 +36,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     udp: bool = False
     loopback: bool = False
     options: RouteOptions | None = None  # of the long form
-    sticky: StickyCookie | None = None  # not among `options`, where an older node would reject it
+    # Stored schedules have this beside `options`.
+    sticky: StickyCookie | None = None
     host_mode: bool = False  # a node that runs an instance sends the port straight to it
     scheme: Scheme | None = None  # what `target` speaks; None: the ingress finds out
 
@@ -189,7 +190,7 @@ def declared_routes(service: str, options: object) -> list[Route]:
 
 
 def hide_from_old_leaders(service: dict[str, list[Any]]) -> None:
-    """Move a service's short HTTP routes to keys that an old leader ignores, for a role that has long ones."""
+    """Move a service's short HTTP routes to the keys that schedules store for a role that has long ones."""
     for route in map(parse_domain, reversed(service.pop("domains", []))):
         service.setdefault("routes", []).insert(0, {"domain": route.domain, "port": route.target})
     if fallback := [text for text in service.get("publish", ()) if parse_published(text).is_http]:
@@ -198,9 +199,9 @@ def hide_from_old_leaders(service: dict[str, list[Any]]) -> None:
 
 
 def split_routes(routes: Sequence[Route]) -> tuple[list[Route], list[Route]]:
-    """Return the routes that old nodes may serve, and the others, which are stored where those do not look.
+    """Return the routes that a schedule stores as `ingress`, and those in `extended_ingress`.
 
-    Old nodes ignore options. They get no HTTP route of a role with any, since a wildcard could take its place.
+    The second part has all HTTP routes of each role that has a route with options.
     """
     roles = {route.role for route in routes if route.options}
     plain = [route for route in routes if not route.is_http or route.role not in roles]

@@ -13,7 +13,7 @@ from manor.config.units import Parse, Range, parse_duration, parse_int
 
 
 def _parse_seconds(text: str) -> int:
-    """Parse a number of seconds. Older nodes read the same text, so it cannot be a duration."""
+    """Parse a number of seconds. Stored schedules have that text, so it is no duration."""
     with contextlib.suppress(ValueError):
         return parse_int(text)
     remedy = "a whole number"

@@ -16,7 +16,6 @@ from manor.model.ingress.status import IngressStatus
 from manor.model.protocol import PROTOCOL
 from manor.model.reports import (
     CONTAINER_FORMAT,
-    STATE_FORMAT,
     CommandContainer,
     InputReport,
     Instance,
@@ -58,7 +57,6 @@ class Node(msgspec.Struct, frozen=True):
     jobs: Mapping[str, Job]
     roles: Mapping[str, RoleReport]  # how their configuration was applied
     schedule: str | None = None  # hash of the schedule it has stored
-    outdated: bool = False  # as leader it would not understand all of the state
     protocol: int = PROTOCOL
     id: str = ""  # of the machine
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
@@ -68,12 +66,10 @@ class Node(msgspec.Struct, frozen=True):
     off_site_backups: Mapping[str, OffSiteBackup] = {}  # the newest of each volume
     repository_since: int = 0  # earlier off-site backups went to another repository
     volume_operations: Mapping[str, Progress] = {}  # by id
-    reports_host_writers: bool = True  # `writes_to_host` of its instances, which came with `boot_id`
     ingress: IngressStatus = _NO_INGRESS
     reported_ts: int = 0  # by the leader's clock
     storage: StorageReport | None = None
     commands: Mapping[str, CommandContainer] = {}  # by instance name
-    runs_operations: bool = True  # it is not known to be too old for them
     supervisor_stopped: bool = False  # so it starts no container
     abandoned_locks: Sequence[str] = ()  # by id
     continuous_backups: Mapping[str, ContinuousBackup] = {}  # by volume
@@ -153,7 +149,6 @@ def resolve_nodes(
             jobs=report.jobs,
             roles=report.roles,
             schedule=report.schedule,
-            outdated=report.state_format < STATE_FORMAT,
             protocol=report.protocol,
             id=node.id,
             former_ids=tuple(node.former_ids or ()),
@@ -166,10 +161,8 @@ def resolve_nodes(
             voided_backups=backups.voided,
             continuous_backups=backups.continuous,
             is_repository_local=backups.is_repository_local,
-            reports_host_writers=report.boot_id != "",
             ingress=report.ingress or _NO_INGRESS,
             volume_operations=report.volume_operations or {},
-            runs_operations=report.volume_operations is not None,
             supervisor_stopped=report.supervisor_stopped,
             abandoned_locks=report.abandoned_locks or (),
             reported_ts=report.at,

@@ -32,7 +32,7 @@ class PauseCause(Enum):
 
 
 def writable_volumes(role: RoleRound, daemon: str) -> list[str]:
-    """Return the volumes that a version of the daemon can write to. Older releases mark none as read-only."""
+    """Return the volumes that a version of the daemon can write to. A stored release may mark none read-only."""
     slots = (slot for slot, contents in role.state.slots.items() if daemon in contents.daemons)
     return sorted({volume for slot in slots for volume in writable_in_slot(role, slot, daemon)})
 

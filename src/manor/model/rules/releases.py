@@ -46,9 +46,9 @@ def _parse(text: str) -> Role:
 
 
 def for_older_clients(declaration: Any) -> Any:
-    """Return a valid `role:` section without `volumes`, host mode and newer route options, as a slot stores it.
+    """Return a valid `role:` section without `volumes`, host mode and three route options, as a slot stores it.
 
-    `manor run` and `manor start` parse it from the schedule, and older ones reject an option that they do not know.
+    `role_of` recognises a stored slot's release by this form, so it must not change.
     """
     declaration = {option: value for option, value in declaration.items() if option != "volumes"}
     daemons = dict(declaration.get("daemons") or {})

@@ -34,7 +34,7 @@ def is_compose_project(schedule: Schedule, role: str) -> bool:
 def _has_generated_names(schedule: Schedule, role: str) -> bool:
     """Return whether the role has the names that a Compose project gets.
 
-    This is the guess for a release that an older client made, or an older leader schedules.
+    This is the guess for a release stored by 1.0.0 or earlier.
     """
     return any(
         is_compose_service(role, name, setup)
@@ -49,7 +49,7 @@ def is_compose_service(role: str, name: str, setup: Setup) -> bool:
 
 
 def image_sources(release: ReleaseSpec) -> dict[str, ImageSource]:
-    """Return the image sources by service. Releases of older clients do not record them."""
+    """Return the image sources by service. A release stored by 1.0.0 or earlier may have none."""
     services = release.services
     return {
         name: record.source for name, record in services.items() if record.source and record.source != ImageSource()

@@ -35,15 +35,13 @@ def find_cutovers(
     retired = {*_reported_retired(reports, scheduled), *_draining_on(network, unreported)}
     if network.generation is None or not (retired or running):
         return {}
-    behind = {host: report for host, report in reports.items() if _is_behind(report, network.generation)}
-    awaited = sorted(host for host, report in behind.items() if report is None or _reports_generations(report))
-    has_old_nodes = len(awaited) < len(behind)
+    behind = sorted(host for host, report in reports.items() if _is_behind(report, network.generation))
     cutovers = {}
     for role, part in schedule.roles.items():
         daemons = [daemon for sandbox, daemon in retired if sandbox == (part.sandbox or role)]
         is_proxied = any(network.services.get(f"{role}/{name}", ServicePart()).request_ports for name in daemons)
         if daemons and (behind or is_proxied):
-            cutovers[role] = Cutover(nodes=awaited, lingers=is_proxied or has_old_nodes)
+            cutovers[role] = Cutover(nodes=behind, lingers=is_proxied)
         own = (daemon for sandbox, daemon in running if sandbox == role)
         workers = sorted(daemon for daemon in own if _is_worker(schedule, role, daemon))
         if workers:
@@ -89,11 +87,3 @@ def _draining_on(network: NetworkPart, hosts: Container[str]) -> Iterator[tuple[
 def _is_behind(report: NodeReport | None, generation: int) -> bool:
     """Return whether a node may still route by an older generation. A node without lithos routes nothing."""
     return report is None or (report.instances is not None and report.routes_generation < generation)
-
-
-def _reports_generations(report: NodeReport) -> bool:
-    """Return whether the node's lithos reports the generation of its routes.
-
-    Zero is also the first generation. Every lithos that prepares images reports them.
-    """
-    return report.routes_generation > 0 or report.prepared_images is not None

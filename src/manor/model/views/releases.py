@@ -39,7 +39,7 @@ def list_releases(
 ) -> list[ReleaseInfo]:
     """List a role's releases, newest first.
 
-    Releases of older clients have no time, and come last. `metadata` is by version.
+    Releases without an origin have no time, and come last. `metadata` is by version.
     """
     by_key = {event.key: event for event in (*logged, *(events_in(state) if state else ()))}
     events = [by_key[key] for key in sorted(by_key)]

@@ -24,7 +24,8 @@ class VolumeInfo:
     users: list[str] = field(default_factory=list)  # the services that mount it, as PROJECT/NAME
     backups: list[StoredBackup] = field(default_factory=list)
     size: int | None = None  # bytes on disk
-    id: str = ""  # new at each creation; empty if an older release created it
+    # Each creation gives a new id. A pin stored by 1.0.0 or earlier may have none.
+    id: str = ""
     generation: int = 0
     lost: bool = False  # its node is dead or forgotten, or no longer has it
     off_site: OffSiteBackup | None = None

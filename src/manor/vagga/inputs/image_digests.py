@@ -71,7 +71,7 @@ def describe_pull(directory: Path, reference: str, architecture: str | None) -> 
 
 
 def read_pulled(directory: Path) -> list[PulledImage]:
-    """The records of a layer or image. One that an older vagga built has none."""
+    """The records of a layer or image. One stored by 1.0.0 or earlier may have none."""
     try:
         return msgspec.json.decode((directory / PULLED_FILE).read_bytes(), type=list[PulledImage])
     except (OSError, msgspec.MsgspecError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode
@@ -21,7 +21,6 @@ from manor.http.message import Request, Response
 from manor.http.read_limits import with_read_limits
 from manor.http.routes import Handler
 from manor.model.clock_skew import describe_span
-from manor.model.responses import NodeInfo
 from manor.model.rules.majority import describe_lost_majority
 from manor.trust.requests import WINDOW_S
 from manor.verwalter.election.network import Peers
@@ -80,21 +79,13 @@ class Forwarding:
 
         return handle
 
-    def with_leader_view(self, compute: Callable[[Mapping[str, NodeInfo] | None], Awaitable[Any]]) -> Handler:
-        """Return a handler that runs `compute` on the leader, if there is one.
-
-        If the leader is too old for the route, compute here from its `/v1/nodes`.
-        """
-        on_leader = self.by_leader_if_any(lambda _request: compute(None))
+    def with_leader_view(self, compute: Callable[[], Awaitable[Any]]) -> Handler:
+        """Return a handler that runs `compute` on the leader, or here if there is none or it gives no result."""
+        on_leader = self.by_leader_if_any(lambda _request: compute())
 
         async def handle(request: Request) -> Any:
-            result, leader, nodes = await on_leader(request), self._node.election.leader, None
-            if not isinstance(result, Response) or result.status in (200, 304):
-                return result
-            if result.status == 404 and leader is not None:
-                with contextlib.suppress(HttpProblem):  # the result then says that data is missing
-                    nodes = await self.fetch(replace(request, path="/v1/nodes"), leader, dict[str, NodeInfo])
-            return await compute(nodes)
+            result = await on_leader(request)
+            return await compute() if isinstance(result, Response) and result.status not in (200, 304) else result
 
         return handle
 

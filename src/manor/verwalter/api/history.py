@@ -9,8 +9,6 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any, Final
 
-import msgspec
-
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.routes import Handler
@@ -63,7 +61,7 @@ class HistoryHandlers:
                 if id not in membership.responsive or membership.is_called_dead(id):
                     raise TimeoutError
                 async with slots, asyncio.timeout(PEER_TIMEOUT_S):
-                    found = await self._search_peer(request, search, id, hostname)
+                    found = await self._forwarding.fetch(replace(request, path="/v1/decisions"), id, Decisions)
             except (HttpProblem, TimeoutError):
                 unreachable.append(hostname)
             else:
@@ -75,18 +73,6 @@ class HistoryHandlers:
         ]
         await asyncio.gather(*(add(leader.id, leader.hostname) for leader in leaders))
         return responses, sorted(unreachable)
-
-    async def _search_peer(self, request: Request, search: Search, id: str, hostname: str) -> Decisions:
-        try:
-            return await self._forwarding.fetch(replace(request, path="/v1/decisions"), id, Decisions)
-        except HttpProblem:
-            if id != self._node.election.leader:
-                raise
-        # An older version cannot search, but lists its rounds while it leads.
-        listing = replace(request, path="/v1/history", query={"last": str(COUNT_MAX)})
-        rounds = await self._forwarding.fetch(listing, id, list[Decision])
-        rounds = [msgspec.structs.replace(decision, leader=hostname) for decision in rounds]
-        return Decisions(decisions=list(filter(search.matches, rounds)), has_led=True)
 
     def where_stored(self, handler: Handler) -> Handler:
         """Run the handler on the node that made the round `{id}`; if that is unknown, on the leader."""

@@ -45,18 +45,18 @@ class ProjectHandlers:
         self._certificates, self._releases = certificates, releases
 
     def projects(self, _request: Request) -> dict[str, ProjectSummary]:
-        """List the projects. This needs no node reports, so it is never forwarded to a leader, which may be older."""
+        """List the projects. This needs no node reports, so it is never forwarded to the leader."""
         return list_projects(self._schedule(), self._certificates())
 
     async def project(self, request: Request) -> Any:
         describe = partial(self._describe, request.parameters["project"])
         return await call(self._forwarding.with_leader_view(describe), request)
 
-    async def _describe(self, name: str, leader_nodes: Mapping[str, NodeInfo] | None) -> Project:
+    async def _describe(self, name: str) -> Project:
         schedule = self._schedule()
         if name not in (names := project_names(schedule)):
             raise HttpProblem(404, f"no Compose project `{name}` is deployed; there are {', '.join(names) or 'none'}")
-        cluster = ClusterServices(schedule, leader_nodes or self._nodes())
+        cluster = ClusterServices(schedule, self._nodes())
         return await asyncio.to_thread(self._with_releases, name, cluster, self._certificates())
 
     def _with_releases(self, name: str, cluster: ClusterServices, certificates: list[CertificateInfo]) -> Project:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any, Final
 
 import msgspec
@@ -155,8 +155,8 @@ class QueryHandlers:
         nodes = self._nodes(without=["sandboxes"])
         return describe_roles(schedule, nodes, list_instances(schedule, nodes), self._deployer.orphaned)
 
-    async def instances(self, leader_nodes: Mapping[str, responses.NodeInfo] | None) -> list[responses.InstanceInfo]:
-        return list_instances(self.schedule_or_empty(), leader_nodes or self._nodes(without=["sandboxes"]))
+    async def instances(self) -> list[responses.InstanceInfo]:
+        return list_instances(self.schedule_or_empty(), self._nodes(without=["sandboxes"]))
 
     def schedule_or_empty(self) -> Schedule:
         return decode_schedule(self._node.transport.stable or self._node.transport.last_known)

@@ -1,6 +1,6 @@
 """Apply `redaction.py` to the responses of a route.
 
-The node that authenticates a token does this, also to what another node has responded, which may be an older one.
+The node that authenticates a token does this, also to what another node has responded.
 """
 
 from __future__ import annotations

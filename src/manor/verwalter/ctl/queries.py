@@ -220,14 +220,7 @@ def _list_history(session: Session, options: Options) -> None:
     given = vars(options)
     filters = {"role": given.get("role"), "host": given.get("node")}
     filters |= {key: int(1000 * (time.time() - given[key])) for key in ("since", "until") if given.get(key)}
-    try:
-        found = session.fetch("decisions", responses.Decisions, idle=1, **filters)
-    except Refused as error:
-        if error.status != 404:
-            raise
-        if any(filters.values()):
-            raise BadUsage("this node is too old to search its history; upgrade it, or leave out the filters") from None
-        found = responses.Decisions(decisions=session.fetch("history", list[responses.Decision]))
+    found = session.fetch("decisions", responses.Decisions, idle=1, **filters)
     if found.unreachable:
         print(f"verwalter-ctl: could not search the history on {joined(found.unreachable)}", file=sys.stderr)
     if found.truncated:

@@ -111,7 +111,7 @@ class Packet(msgspec.Struct, frozen=True):
     schedule: Stamp | None = None
     errors: int = 0
     sealed: bool = False
-    clock_ms: int = 0  # the sender's wall clock; 0 if it is too old to say
+    clock_ms: int = 0  # the sender's wall clock
     skew_ms: int = 0  # how far a leader's clock is ahead of the cluster's median
 
 

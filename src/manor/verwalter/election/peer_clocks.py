@@ -25,8 +25,6 @@ class PeerClocks:
         if packet.clock_ms:
             self._readings[packet.sender] = packet.clock_ms - int(1000 * now), packet.skew_ms
             self._heard_at[packet.sender] = now
-        else:  # an older release
-            self._readings.pop(packet.sender, None)
 
     def offsets_ms(self, peers: Collection[NodeId], now: float, wall_ms: int) -> dict[NodeId, int]:
         """Return how far each of these peers' clocks is ahead of ours, where that is known."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Final
 
 from manor.cantal.query_client import CantalError, Client
@@ -16,7 +16,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import QUERIES, Usage
 from manor.model.health.volume_checks import find_written_copies
 from manor.model.reports import Reports
-from manor.model.responses import CertificateInfo, NodeInfo, Problem, Problems, Status
+from manor.model.responses import CertificateInfo, Problem, Problems, Status
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
@@ -79,16 +79,16 @@ class HealthMonitor:
         else:
             self._history, self._problems = {}, []
 
-    async def evaluate(self, leader_nodes: Mapping[str, NodeInfo] | None = None) -> Problems:
-        """Compute the problems now, from this node's view or from the `/v1/nodes` of the leader."""
+    async def evaluate(self) -> Problems:
+        """Compute the problems now, from this node's view."""
         node = self._node
-        if (node.is_leader or leader_nodes is not None) and not self._is_recent(self._usage):
+        if node.is_leader and not self._is_recent(self._usage):
             await self._refresh_usage()
         began, now = time.thread_time(), node.outside.wall_ms()
         envelope = node.transport.stable or node.transport.last_known
         schedule = decode_schedule(envelope)
         members = list_members(node, self._reports)
-        nodes = leader_nodes or describe_nodes(members, schedule, ["sandboxes"])
+        nodes = describe_nodes(members, schedule, ["sandboxes"])
         instances = list_instances(schedule, nodes)
         self._history = observe(self._history, instances, now, now if envelope is None else envelope.timestamp)
         heard_offsets = node.clock_offsets_ms()
@@ -97,7 +97,7 @@ class HealthMonitor:
             now=now,
             status=self._status(),
             nodes=nodes,
-            from_leader=node.is_leader or leader_nodes is not None,
+            from_leader=node.is_leader,
             schedule=None if envelope is None else schedule,
             roles=describe_roles(schedule, nodes, instances),
             instances=instances,

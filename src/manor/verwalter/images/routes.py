@@ -298,7 +298,7 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
         error = report.errors.get("delivery", "")
         if name in facts.images:
             state = "ready"
-        elif _has_failed(report, f"{sandbox}/{name}"):
+        elif f"{sandbox}/{name}" in (report.failed_deliveries or ()):
             state = "failed"
         elif share is None:
             state = "waiting"
@@ -306,12 +306,6 @@ def image_status(node: Node, reports: Reports, sandbox: str, name: str) -> dict[
             state = "receiving"
         statuses[host] = {"state": state, "id": facts.images.get(name), "done": share, "error": error or None}
     return statuses
-
-
-def _has_failed(report: NodeReport, image: str) -> bool:
-    if (failed := report.failed_deliveries) is not None:
-        return image in failed
-    return f"{image}:" in report.errors.get("delivery", "").split()  # older releases report nothing else
 
 
 def _string_fields(request: Request, *names: str) -> list[str]:

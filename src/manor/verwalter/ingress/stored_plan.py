@@ -1,4 +1,4 @@
-"""Encode and decode plan.json, so that an older ingress finds only the routes that it can serve as declared."""
+"""Encode and decode plan.json, which splits the routes as a stored schedule does."""
 
 from __future__ import annotations
 

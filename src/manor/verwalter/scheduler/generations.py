@@ -14,7 +14,7 @@ from manor.model.round_input import InputNode
 def number_map(
     services: Mapping[str, lithos.Service], parents: Sequence[lithos.ServiceMap], nodes: Mapping[str, InputNode]
 ) -> tuple[int, int]:
-    """Return the new map's generation, and the oldest that a living node has applied; an older release reports none."""
+    """Return the new map's generation, and the oldest that a living node has applied."""
     living = [node for node in nodes.values() if node.state != "dead"]
     applied = [node.report.routes_generation if node.report else 0 for node in living]
     generation = max((parent.generation for parent in parents), default=0)

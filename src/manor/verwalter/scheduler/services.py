@@ -176,7 +176,7 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
     routes, refused = grant(keep_protection(active, held, services), held, Schedule(data).allowed_domains)
     errors |= {route.service: reason for route, reason in refused.items()}
     plain, extended = (msgspec.json.decode(msgspec.json.encode(part)) for part in split_routes(routes))
-    # An older node would drop all of them for an option that it does not know.
+    # Schedules store `compress` beside the routes.
     compressed = [index for index, route in enumerate(extended) if (route.get("options") or {}).pop("compress", False)]
     extra = {"ingress": plain, "extended_ingress": extended, "compressed_ingress": compressed, "errors": errors}
     return {**msgspec.json.decode(msgspec.json.encode(result)), **{key: value for key, value in extra.items() if value}}
@@ -438,7 +438,7 @@ def _listens(
 def _was_never_ready(backends: Mapping[str, lithos.Backend], previous: lithos.Service | None) -> bool:
     """Return whether no instance of the service has been ready yet.
 
-    A service in the map of an older leader counts as having been ready.
+    A service in a map stored by 1.0.0 or earlier counts as having been ready.
     """
     was_ready = previous is not None and not previous.never_ready
     return not was_ready and not any(backend.ready for backend in backends.values())

@@ -4,7 +4,7 @@ New content is staged in `.incoming/`, flushed, and made visible by one rename, 
 volume. Beside the volumes of a sandbox:
 
     .incoming/NAME/data      being loaded or received; `complete` beside it holds the id of the finished transfer
-    .moved/NAME              the source of a move, from just before the target becomes visible until the move ends
+    .moved/NAME              a copy that an interrupted move or restore of 1.1.0 or earlier has hidden
     .[un]replicating/NAME    a part of a conversion, as is `.keeping/NAME`; see `storage/conversion.py`
     .replaced/NAME.TIME      what a load, a restore or a conversion has replaced; deleted only with the volume
 """
@@ -285,20 +285,9 @@ class Volume:
                 (state / "data").rename(self.path)
                 sync_directory(self.path.parent)
 
-    def retire(self) -> None:
-        """Hide the source of a move, so that the cluster never sees two copies."""
-        with self.locked():
-            self.require_unused()
-            self.discard_retired()
-            self.path.rename(self.hidden(".moved"))
-        sync_directory(self.path.parent)
-
     def reinstate(self) -> None:
         self.hidden(".moved").rename(self.path)
         sync_directory(self.path.parent)
-
-    def discard_retired(self) -> None:
-        self._delete(self.hidden(".moved"))
 
     def remove(self, *, wait: bool = True) -> None:
         with self.locked(wait=wait, purpose="the removal"):

@@ -1,6 +1,6 @@
 """The scheduler's side of `manor volumes`: locks that stop a volume's services, and changing or dropping its pin.
 
-A command takes a lock to save a volume, or if some node is too old for `coordinator.py`. A lock is a lease:
+A command takes a lock to save a volume. A lock is a lease:
 renewing one that has expired is refused, which tells the command that the services may have written again.
 
 Every action may arrive twice, because a command repeats it when the leader changes before it has responded.
@@ -189,31 +189,9 @@ class PinActions:
                     raise VolumeActionRefused(f"{host} does not have the image {service.image} yet")
         for volume in sorted(together):
             pin = self.pins.get(volume)
-            if pin is None or not pin.is_movable:
-                self._refuse_stale_copy(volume, host)
-            elif not node.can_attach:
+            if pin is not None and pin.is_movable and not node.can_attach:
                 raise VolumeActionRefused(f"{host} cannot attach replicated volumes; see `manor storage status`")
         return sorted(together)
-
-    def _refuse_stale_copy(self, key: str, target: str) -> None:
-        """Refuse a move while a third node has a stale copy, and an older release may become the leader.
-
-        A move hides the source for a moment, and such a leader would follow that copy.
-        """
-        pin = self.pins.get(key)
-        if pin is None or pin.host == target:  # nothing moves
-            return
-        holders = set(holders_of(key, self.nodes))
-        stale = min(holders - {pin.host, target}, default=None)
-        if pin.host not in holders or stale is None:
-            return
-        for host, node in self.nodes.items():
-            if node.state != "dead" and not (node.reported and node.runs_operations):
-                cause = "runs an older manor" if node.reported else "does not respond"
-                raise VolumeActionRefused(
-                    f"{stale} has a stale copy, which is a risk while {host} {cause}; fix that, "
-                    f"or delete the copy with `manor volumes remove {key} --node {stale}`"
-                )
 
     def update_locks(self, wake: Callable[[int], None]) -> None:
         """End the leases that have expired or whose command has died, and note how the others' services stand.

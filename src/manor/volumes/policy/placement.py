@@ -107,7 +107,7 @@ def why_unavailable(
     if pin.lock is not None:
         return Wait("locked", f"is locked for {pin.lock.reason}")
     if unattached := _why_not_attached(pin, nodes.get(pin.host)):
-        return Wait("locked", unattached)  # older nodes reject a new cause
+        return Wait("locked", unattached)
     if pin.is_movable and pin.state is State.SWAPPING:
         return Wait("gone", "was being restored or loaded when its node failed; if this lasts, repeat that")
     if pin.host in nodes and nodes[pin.host].state == "dead":  # its last report may predate a move

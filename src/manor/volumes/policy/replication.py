@@ -74,7 +74,7 @@ class ReplicationPolicy(ReplicationFacts):
     def _earlier_image(self, key: str, pin: VolumePin) -> str | None:
         """Return the RBD image that a missing volume may have been converted to.
 
-        A leader may have missed a conversion, and an older one drops its record. The node checks the image.
+        A leader may have missed a conversion. The node checks the image.
         """
         images = {image for pool in self.working_pools.values() for image in pool.images if volume_of(image) == key}
         if (missed := image_name(key, pin.generation)) in images:

@@ -133,9 +133,7 @@ def _follow(role: RoleRound, key: str, id: str) -> str | None:
         return None
     copied = [one for one in pin.backups if len(one.hosts) > 1]
     role.pins[key] = replace(pin, backups=[StoredBackup(ts=role.now, file=job.file, hosts=[run.host]), *copied])
-    others = [
-        node for node in role.nodes.values() if node.state == "alive" and node.host != run.host and not node.outdated
-    ]
+    others = [node for node in role.nodes.values() if node.state == "alive" and node.host != run.host]
     if not others:
         return None
     target = min(others, key=lambda node: (node.mode != "active", tie_value(role.name, job.volume, node.host)))

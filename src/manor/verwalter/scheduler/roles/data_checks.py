@@ -2,7 +2,6 @@
 
 An update of a project with volumes waits for the first observation, which is recorded as how the old release left the
 data. Others follow after its migrations, during a slow start, at its end, and before each decision about a bad release.
-A leader too old to know this drops the records, so they count as unknown.
 """
 
 from __future__ import annotations
@@ -187,9 +186,9 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
         if node is None or node.state in ("dead", "unmanaged") or node.supervisor_stopped:
             parts.append(_failure(f"{host} does not respond"))
         elif node.reported and node.data_observations is None:
-            parts.append(_failure(f"manor on {host} is too old to observe the data"))
+            parts.append(_failure(f"lithos on {host} does not observe the data"))
         elif (observed := (node.data_observations or {}).get(str(role.sandbox))) and observed.id == check.pending:
-            # A node of 1.0.0 names no sign, but has found a database if it could not read one.
+            # What lithos could not read is a database too.
             parts.append(replace(observed, data_sign=observed.data_sign or observed.unobserved))
         elif role.now < check.requested_ts + _RESPONSE_WITHIN_MS:
             return None

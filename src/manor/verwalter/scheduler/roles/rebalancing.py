@@ -144,7 +144,7 @@ def _is_movable(role: RoleRound, daemon: str) -> bool:
     if process is None or not process.rebalance or role.state.update is not None or daemon not in role.wanted:
         return False
     counts = role.placed(daemon, role.state.slot)
-    if not all(host in role.nodes and role.nodes[host].reports_host_writers for host in counts):
+    if not all(host in role.nodes for host in counts):
         return False
     writes_to_host = any(instance and instance.writes_to_host for instance in _reported(role, daemon, counts))
     return not writes_to_host and not pacing.keeps_clients_waiting(role, daemon)

@@ -79,7 +79,6 @@ def _return_to(role: RoleRound, version: str, failure: Failure | None = None) ->
         # No steps: this version has passed its canaries, and its migrations may not know the newer schema.
         update.rollback, update.step = True, len(role.declaration.steps)
         by_operator = Failure(ts=role.now, reason=_BY_OPERATOR, manual=True)
-        # Now rather than at the end, which an outdated leader may reach.
         if not role.state.never_came_up:
             slots.reject(role, role.state.version, failure or by_operator)
 

@@ -37,7 +37,8 @@ def advance(role: RoleRound) -> None:
         _go_forward(role, update)
     # If it has just failed, reverting starts in the same round.
     if role.state.phase is Phase.REVERTING and not update.is_paused:
-        clear_fault(update)  # which an older leader may have left
+        # A schedule stored by 1.0.0 or earlier may still have one.
+        clear_fault(update)
         wait = go_back(role, update)
         _show(role, wait)
         if wait is None:

@@ -160,14 +160,11 @@ def _next_suffixes(role: RoleRound, new: Slot, restart: Container[str]) -> Itera
     old = role.state.slots[role.state.slot]
     declared_before = role.role_of(old).daemons
     declared = role.role_of(new).daemons
-    # An outdated leader would name all entries after the slot, and so stop the unchanged instances all at once.
-    replaces_all = any(node.outdated for node in role.nodes.values())
     kept = sorted(old.daemons.keys() & new.daemons.keys() & declared.keys())
     replaced = role.releases.usable.get(new.version, ReleaseSpec()).with_dependents(
         daemon
         for daemon in kept
-        if replaces_all
-        or daemon in restart
+        if daemon in restart
         or old.daemons[daemon] != new.daemons[daemon]
         or declared_before[daemon].placement != declared[daemon].placement
     )

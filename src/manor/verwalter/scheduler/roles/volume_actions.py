@@ -69,7 +69,6 @@ def _dispatch(policy: PinActions, action: actions.VolumeAction) -> str:
     policy.require_access(key, action.id, action.node)
     match action:
         case actions.CheckVolumeMove():
-            # Older clients split this message.
             return " ".join(policy.check_move(key, action.node))
         case actions.NoteVolumeSave():
             return policy.note_save(key, action.place[:200], action.size)

@@ -1,7 +1,6 @@
 """The life of a watch: it begins with an update, outlasts it, and gives way to the next.
 
-`watch_judge.py` reaches the verdict. Rollbacks and first versions are not watched. A leader too old to know watches
-drops them, which decides nothing.
+`watch_judge.py` reaches the verdict. Rollbacks and first versions are not watched.
 """
 
 from __future__ import annotations

@@ -180,7 +180,7 @@ def _read(role: RoleRound, queries: dict[str, str], slot: str | None) -> dict[st
             errors=total["error"],
             repeats=total["repeated"],
             refusals=total["refused"],
-            crashes=max(total["crashes"], total["oom_kills"]),  # an older lithos counts only the latter
+            crashes=max(total["crashes"], total["oom_kills"]),
             oom_kills=total["oom_kills"],
         )
         for daemon, total in sorted(totals.items())
