@@ -31,6 +31,7 @@ LIVED_S = 1.1
 RUNC, PROBE = "runc run", "an `exec` probe"
 # Budgets for a restart, a process-only restart and a probe, on a machine where `runc run` takes 33 ms.
 NEW_AT_MOST, SAME_AT_MOST, PROBE_AT_MOST = 15 / 33, 3 / 33, 5 / 33
+KEPT_LAYER_AT_MOST = 0.4
 
 
 def run(size: Size) -> Iterable[Row]:
@@ -61,7 +62,7 @@ def run(size: Size) -> Iterable[Row]:
     for what, own_s, at_most in (
         ("from SIGKILL until the successor runs", ours_s, NEW_AT_MOST),
         ("the same, restart-process-only", process_s, SAME_AT_MOST),
-        ("the same, with a kept writable layer", compose_s, NEW_AT_MOST),
+        ("the same, with a kept writable layer", compose_s, KEPT_LAYER_AT_MOST),
         (PROBE, probe_s, PROBE_AT_MOST),
     ):
         if not peers:

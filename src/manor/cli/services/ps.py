@@ -89,7 +89,7 @@ def _run(context: Context) -> None:
             for instance in service.instances
         ]
         rows += [(label(one), run.name, run.node, "running", ago(run.since), "-", "-", "-") for one, run in runs]
-        header = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION", "SIZE")
+        header: tuple[str, ...] = ("SERVICE", "INSTANCE", "NODE", "STATE", "FOR", "RESTARTS", "VERSION", "SIZE")
         context.print_listing([instance for service in services for instance in service.instances], header, rows)
     else:
         header = ("SERVICE", "STATE", "READY", "RESTARTS", "NODES", "PUBLISHED", "NOTE")
