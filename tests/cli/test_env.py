@@ -157,3 +157,15 @@ def test_a_missing_file_is_stored_and_not_created(shop, file):
     assert shop.manor(f"env remove {file} --yes") == 0
     assert shop.manor("deploy") != 0
     assert f"(see `manor env push {file} -p shop`)" in shop.output and "create it" not in shop.output
+
+
+def test_an_optional_file_that_is_not_stored_stops_a_deployment_until_an_empty_one_is(shop):
+    Path("compose.yaml").write_text(
+        COMPOSE.replace("env_file: web.env", "env_file: [{path: other.env, required: false}]")
+    )
+    shop.manor("deploy")
+    assert "hazard: your other.env is not used" in shop.output and BUILDS not in shop.output
+    Path("empty").touch()
+    assert shop.manor(shop.printed("store it with `manor (.*?)`") + " --from empty --yes") == 0, shop.output
+    shop.manor("deploy")
+    assert BUILDS in shop.output

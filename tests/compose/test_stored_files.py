@@ -77,11 +77,11 @@ def test_a_developers_files_and_shell_do_not_reach_the_project(checkout, monkeyp
     expected = {"COMMITTED": "yes", "A": "live", "DEBUG": "0", "TAG": "v2", "JOB": "7"}
     assert project.data["services"]["web"]["environment"] == expected
     assert project.private_file(checkout.directory / "api.key").content == b"live"
-    assert [warning.partition(";")[0] for warning in files.describe_unused()] == [
-        "your .env is not used, and differs from the cluster's in A, DEBUG, TAG",
-        "your extra.env is not used: the cluster has no such file",
-        "your api.key is not used, and differs from the cluster's",
-        "the shell's A is not used, because the cluster's .env has another value",
+    assert [str(finding).partition(";")[0] for finding in files.check_unused()] == [
+        "warning: your .env is not used, and differs from the cluster's in A, DEBUG, TAG",
+        "hazard: your extra.env is not used: the cluster has no such file",
+        "warning: your api.key is not used, and differs from the cluster's",
+        "hazard: the shell's A is not used, because the cluster's .env has another value",
     ]
 
 

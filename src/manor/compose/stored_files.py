@@ -8,7 +8,7 @@ import os
 import shlex
 import stat
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 from pathlib import Path
 from typing import Final
@@ -19,8 +19,9 @@ from manor.compose.env_entries import ENV_KINDS, join_file, read_values, refers_
 from manor.compose.parser.loader import Selection, load_project
 from manor.compose.parser.model import Diagnostics, FileUsage, NotStored, PrivateFile, Project
 from manor.compose.parser.resolve import shown_path
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.config.files import read_input
+from manor.findings import Finding, Severity
 from manor.model.stored_env import PROJECT_BYTES_MAX, EnvEntry, FileKind, ProjectEnv, describe_edit, edit_towards
 
 DOTENV: Final = ".env"
@@ -124,25 +125,31 @@ class StoredFiles:
             self.used.setdefault(path, "file")
         return project
 
-    def describe_unused(self) -> list[str]:
-        """Return a warning for each local file and shell variable that Docker would have used instead."""
-        warnings = []
+    def check_unused(self) -> Iterator[Finding]:
+        """Report each local file and shell variable that Docker would have used instead.
+
+        A file that differs from the stored one is expected: it has the values for development.
+        """
         for path in filter(os.path.isfile, self.used):
             name, shown = self._checkout.name_of(path), shown_path(path)
+            push = self._push_command(name)
             if not self._checkout.contains(path):
-                warnings.append(f"{shown} is outside of the checkout, so it is read here, and not from the cluster")
+                problem = f"{shown} is outside of the checkout, so it is read here, and not from the cluster"
+                yield Finding(Severity.WARNING, visible(problem))
             elif name not in self._files:
                 if self._checkout.is_private(path):
-                    remedy = f"see {self._push_command(name)}"
-                    warnings.append(f"your {shown} is not used: the cluster has no such file; {remedy}")
+                    problem = f"your {shown} is not used: the cluster has no such file"
+                    remedy = f"store it with {push}, or an empty file in its place by adding `--from PATH`"
+                    yield Finding(Severity.HAZARD, visible(problem), remedy=visible(remedy))
             elif (difference := describe_difference(path, self._files[name])) is not None:
+                problem = f"your {shown} is not used, and differs from the cluster's{difference}"
                 pull = f"`manor env pull {shlex.quote(name)} -p {self._project}`"
-                remedy = f"{self._push_command(name)} stores yours, and {pull} replaces it"
-                warnings.append(f"your {shown} is not used, and differs from the cluster's{difference}; {remedy}")
-        if names := sorted(self._overriding_variables()):
+                remedy = f"{push} stores yours, and {pull} replaces it"
+                yield Finding(Severity.WARNING, visible(problem), remedy=visible(remedy))
+        if names := sorted(self._overriding_variables() - self._exported_variables()):
             problem = f"the shell's {_listed(names)} is not used, because the cluster's .env has another value"
-            warnings.append(f"{problem}; see `manor env unset {names[0]} -p {self._project}`")
-        return warnings
+            remedy = f"unset it in the shell, or see `manor env unset {names[0]} -p {self._project}`"
+            yield Finding(Severity.HAZARD, problem, remedy=remedy)
 
     def _overriding_variables(self) -> set[str]:
         """Return the shell's variables with another value than the stored one, unless that refers to the shell's."""
