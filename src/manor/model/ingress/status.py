@@ -23,7 +23,7 @@ class IngressFault(msgspec.Struct, frozen=True):
     port: str | None = None
     domain: str | None = None
     roles: list[str] = []
-    cannot_bind: bool = False  # older clients fail only for such a fault
+    cannot_bind: bool = False
 
 
 class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,16 +32,23 @@ class IngressStatus(msgspec.Struct, frozen=True, kw_only=True):
     routes: int | None = 0
     faults: list[IngressFault] = []
     is_enabled: bool = True  # false if the node lacks the ingress' label
-    is_reloaded: bool = False  # nginx was seen to take up its last configuration; older releases do not look
-    options: int | None = None  # `options_digest` of the applied routes; None from an older release
-    balancing: int | None = None  # `balancing_digest` of the applied routes; None from an older release
-    in_maintenance: list[str] | None = None  # the routed services that show the page; None from an older release
-    certificates: int | None = None  # `certificates_digest` of those in use; None from an older release
-    pages: dict[str, int] | None = None  # role -> `page_checksum` of its maintenance page; None from an older release
+    # nginx was seen to take up its last configuration.
+    is_reloaded: bool = False
+    # These are `options_digest` and `balancing_digest`. Each None below means that no plan has been applied.
+    options: int | None = None
+    balancing: int | None = None
+    # The routed services that show the page.
+    in_maintenance: list[str] | None = None
+    # This is `certificates_digest` of those in use.
+    certificates: int | None = None
+    # Each role has the `page_checksum` of its maintenance page.
+    pages: dict[str, int] | None = None
     failed_requests: FailureCounts = {}  # since the ingress started
     undecided_schemes: list[str] = []  # the services whose port has yet to be tested for HTTPS
-    asset_services: list[str] | None = None  # those whose assets nginx looks for; None from an older release
-    assets: dict[str, int] | None = None  # service -> `sources_digest` of its store; None from an older release
+    # The services whose assets nginx looks for.
+    asset_services: list[str] | None = None
+    # Each service has the `sources_digest` of its store.
+    assets: dict[str, int] | None = None
 
 
 def routes_digest(routes: Iterable[Route]) -> int:
@@ -78,7 +85,7 @@ def certificates_digest(checksums: Mapping[str, int]) -> int:
 
 
 def has_applied(status: IngressStatus, routes: Sequence[Route]) -> bool:
-    """Return whether an ingress serves exactly these routes, as far as its release can tell."""
+    """Return whether an ingress serves exactly these routes."""
     return (
         status.routes == routes_digest(routes)
         and status.options in (None, options_digest(routes))
