@@ -1,6 +1,7 @@
 """A node that does not report has not applied a change to its ingress."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,8 @@ from manor.client.conditions.ingress import (
 )
 from manor.client.snapshot import ClusterSnapshot
 from manor.client.wait import Done
+from manor.deployment.execute.ingress_changes import require_withdrawal
+from manor.deployment.release import DeployFailed
 from tests.deployment.test_served_routes import ROUTES
 
 CHANGES = [
@@ -47,3 +50,9 @@ def test_a_withdrawal_is_awaited_only_where_verwalter_runs():
     assert routes_withdrawn(snapshot("alive")).nodes == ["b"]
     assert routes_withdrawn(snapshot("unmanaged")) == Done(["b"])
     assert routes_withdrawn(snapshot("dead")) == Done([])
+
+
+def test_a_deployment_fails_while_a_node_may_serve_its_removed_routes():
+    connection = SimpleNamespace(wait=lambda condition, **_: condition(snapshot("unmanaged")).value)
+    with pytest.raises(DeployFailed, match="the ingress on b has not applied the change"):
+        require_withdrawal(SimpleNamespace(reporting_to=lambda _: connection))

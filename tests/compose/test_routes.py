@@ -166,6 +166,7 @@ def test_a_restriction_that_cannot_be_translated_is_an_error(tmp_path, labels):
     [
         ([f"{RULE} && Host(`b.test`)"], "no request can match"),
         ([RULE, "routers.typo.tls=true"], "has no `rule`"),
+        ([RULE, "routers.a.middlewares=m", "middlewares.m.headers.accessControlMaxAge=1"], "in the application"),
         ([RULE, "routers.a.middlewares=m", "middlewares.m.stripprefix.prefix=/a"], "use only `prefixes`"),
     ],
 )

@@ -140,7 +140,7 @@ def _headers(written: Options, options: Options, warn: Callable[[str], None]) ->
             headers[_HEADERS[option]] = value
         elif option == "customresponseheaders" and name.lower() != "server":
             headers[name] = value
-        elif option.startswith(("accesscontrol", "addvary", "customresponseheaders")):
+        elif option.startswith(("addvary", "customresponseheaders")):
             warn(f"`headers.{key}` is ignored; set this header in the application")
         elif option not in _SWITCHED_HEADERS and not re.match("sts|ssl|forcests|.*x-forwarded-proto$", key.lower()):
             raise Untranslatable(f"cannot translate `headers.{key}`; do this in the application, and remove it")

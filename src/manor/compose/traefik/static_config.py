@@ -118,7 +118,7 @@ def _check_providers(options: dict[str, str], spec: ServiceSpec) -> None:
 
 
 def _check_file_provider(path: PurePosixPath, spec: ServiceSpec) -> None:
-    files = {}
+    files: dict[PurePosixPath, Path] = {}
     for mount in (mount for mount in spec.volumes if mount.type == "bind"):
         target = PurePosixPath(mount.target)
         inner = max(path, target, key=lambda one: len(one.parts))

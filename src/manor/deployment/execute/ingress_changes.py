@@ -41,6 +41,11 @@ def wait_for_withdrawal(connection: Connection, warn: Callable[[str], None]) -> 
         warn(f"{name_nodes(behind)} may still serve removed ports and domains; see `manor status`")
 
 
+def require_withdrawal(connection: Connection) -> None:
+    """Wait for the withdrawal of routes whose services still run, and fail if it is not observed."""
+    _require_applied(Unconfirmed(running=_wait(connection, routes_withdrawn), dead=[]))
+
+
 def wait_for_maintenance(
     agent: Client, role: str, daemons: Collection[str], *, is_on: bool, page: str | None = None
 ) -> None:

@@ -183,9 +183,9 @@ def _describe_count(goal: Goal, service: ServiceStatus) -> str:
 def _check_routes(session: Session, goals: Sequence[Goal]) -> None:
     declared = [route for goal in goals for route in goal.routes or ()]
     if not declared and any(goal.had_routes for goal in goals):
-        from manor.deployment.execute.ingress_changes import wait_for_withdrawal
+        from manor.deployment.execute.ingress_changes import require_withdrawal
 
-        wait_for_withdrawal(session.connection, session.warn)
+        require_withdrawal(session.connection)
     for line in describe_served(session.connection, declared, session.note):
         session.display.say(visible(line))
     for goal in goals:

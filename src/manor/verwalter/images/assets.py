@@ -208,7 +208,7 @@ class AssetKeeper:
 
     async def _list(self, service: _Service, source: AssetSource) -> list[str] | None:
         """Return the paths that a release's image suggests, or None until the image has arrived."""
-        place = service.wanted and self._images.place(service.wanted.service.sandbox)
+        place = self._images.place(service.wanted.service.sandbox) if service.wanted else None
         if place is None or not has_image(place.image_dir, source):
             return None
         return await in_delivery_thread(list_assets, place.image_dir, source)

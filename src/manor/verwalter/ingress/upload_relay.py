@@ -38,6 +38,7 @@ _UNAVAILABLE: Final = (
 async def _serve(listener: socket.socket) -> None:
     loop, runner = asyncio.get_running_loop(), os.getppid()
     uploads: set[asyncio.Task[None]] = set()
+    used_at = time.monotonic()
 
     def accept() -> None:
         nonlocal used_at
@@ -47,7 +48,6 @@ async def _serve(listener: socket.socket) -> None:
             upload.add_done_callback(uploads.discard)
             used_at = time.monotonic()
 
-    used_at = time.monotonic()
     listener.setblocking(False)
     loop.add_reader(listener, accept)
     while uploads or (os.getppid() == runner and time.monotonic() - used_at < _IDLE_S):  # noqa: ASYNC110
