@@ -14,7 +14,7 @@ from manor.config.errors import ConfigError
 from manor.deployment.assemble.route_check import route_problems
 from manor.deployment.routes import routes_of
 from manor.model.allowances import Allowances
-from manor.model.ingress.routes import declared_routes, scheduled_routes
+from manor.model.ingress.routes import declared_routes
 from manor.model.rules.releases import declared_role, for_older_clients
 from tests.client.responses import decoding
 from tests.compose.test_compiler import Compiled
@@ -284,7 +284,7 @@ def test_a_deployment_checks_the_port_that_the_cluster_routes_to(tmp_path, expos
     release = release.with_daemons({"web": replace(release.spec.daemons["web"], exposed_ports=exposed)})
     cluster = PlannedCluster(tmp_path / "runtime", is_written=False, is_database=False)
     cluster.deliver_all(None, None, [release.with_version("v1")])
-    assert routes_of(release) == scheduled_routes(cluster.view().schedule)
+    assert routes_of(release) == list(cluster.view().schedule.routes)
     assert [route.target for route in routes_of(release)] == [target]
 
 
