@@ -1,6 +1,7 @@
 """Writable layers that outlive their containers, under a real master."""
 
 import contextlib
+import itertools
 import json
 import os
 import shutil
@@ -243,3 +244,26 @@ def test_a_layer_that_cannot_be_stored_still_survives_a_crash(machine):
     os.kill(machine.pid("shop/web.0"), signal.SIGKILL)
     wait_for_starts(machine, "web.0", "web.0", "web.0")
     assert "is in memory" in machine.log()
+
+
+def test_a_full_layer_is_mounted_again_so_that_its_files_can_be_deleted(machine):
+    change_sandbox(machine, **{"writable-root-size": "1Mi", "writable-root-disk-size": "16Mi"})
+    start(machine, web=entry())
+    wait_for_starts(machine, "web.0", "web.0")
+    with pytest.raises(OSError, match="No space"):
+        for number in itertools.count():
+            (root_of(machine, "web.0") / f"data/{number}").write_bytes(b"x" * (MIB if number < 8 else 4096))
+    assert machine.stop() == 0
+    machine.write_master(**{"id-pool": "1500000000-1500065535"})
+    start(machine, web=entry())
+    wait_for_starts(machine, "web.0", "web.0", "web.0")
+    shutil.rmtree(root_of(machine, "web.0") / "data")
+
+
+def test_a_layer_whose_file_was_deleted_by_hand_is_released(machine):
+    start(machine, web=entry())
+    switch(machine, web=entry(instances=0))
+    shutil.rmtree(layer_files(machine)[0].parent)
+    machine.kill()
+    machine.start()
+    wait_until_freed(machine)

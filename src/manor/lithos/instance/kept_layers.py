@@ -75,6 +75,17 @@ class KeptLayers:
                 if pool.name not in pools.sizes:
                     pool.rmdir()
 
+    def unmount_deleted(self) -> None:
+        """Unmount the layers whose files an operator has deleted, which would otherwise keep their space."""
+        for sandbox, pools in self.wanted.layer_pools.items():
+            with contextlib.suppress(OSError), self._locks.setdefault(sandbox, threading.Lock()):
+                # A layer has its file before it is mounted, so the mounts are listed first.
+                targets = set(self._places.kept_roots.glob(f"{sandbox}+*"))
+                for pool in _pool_directories(pools):
+                    targets -= {mount_point_of(file, sandbox, self._places) for file in pool.iterdir()}
+                for target in targets:
+                    unmount_kept_root(target)
+
     def measure(self) -> dict[str, LayerUsage]:
         """Return the disk space of each layer that can be read, by instance name."""
         usage = {}

@@ -227,7 +227,7 @@ class Master:
         self._spawn("", watch_shipped_volumes(self._host.places.shipped))
         self._spawn("", watch_stale_copies(self._host.config, self._host.places))
         self._spawn("", self._keep_up())
-        self._spawn("", self._measure_layers())
+        self._spawn("", self._watch_layers())
         self._spawn("", serve_switches(self._host.places, self._want_restart))
         if self._bridged:
             self._spawn("", keep_rules(self._host.config, self._with_child))
@@ -726,8 +726,9 @@ class Master:
         for sandbox in sandboxes:
             self._spawn("", collect(sandbox))
 
-    async def _measure_layers(self) -> None:
+    async def _watch_layers(self) -> None:
         while True:
+            await in_thread(self._kept_layers.unmount_deleted)
             usage = await in_thread(self._kept_layers.measure)
             if usage != self._layer_usage:
                 self._layer_usage = usage
