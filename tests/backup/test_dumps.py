@@ -342,3 +342,12 @@ def test_the_files_are_the_backup_if_the_command_dumps_an_empty_database(machine
     database.query("delete from t")
     database.restore(snapshot)
     assert database.query("select n from t") == ["0"]
+
+
+@pytest.mark.system
+def test_the_volume_of_a_later_replica_has_its_service(machine, node):  # noqa: F811
+    volumes = "volumes: {/data: !Volume {name: first, replica-names: [data]}}"
+    machine.image("shop/v1", {"app": f"executable: /bin/sh\n{volumes}"})
+    declare(node)
+    (replica,) = isolated.services_writing(node.target(KEY))
+    assert [Path(planned.host.path).name for planned in replica.volumes] == ["data"]

@@ -364,6 +364,16 @@ def test_a_declared_command_is_named_after_its_role(manor, monkeypatch, words, c
     assert calls == [(cluster, ["--tee", "site", "migrate", *arguments])]
 
 
+@pytest.mark.system
+def test_cp_replaces_a_file_that_is_mounted_by_itself(tmp_path):
+    for name in ("new", "in the volume", "mounted"):
+        (tmp_path / name).write_text(name)
+    mount = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$1" "$2"; shift 2; exec "$@"', "sh"]
+    inside = [*mount, tmp_path / "in the volume", tmp_path / "mounted"]
+    cp.upload(lambda words: [*inside, *words], str(tmp_path / "new"), str(tmp_path / "mounted"))
+    assert (tmp_path / "in the volume").read_text() == "new"
+
+
 @pytest.mark.parametrize("copy", [cp.upload, cp.download])
 def test_cp_follows_dockers_rules_for_names(copy, tmp_path):
     """This machine stands in for the container."""

@@ -60,7 +60,9 @@ class Exited(Exception):
 def services_writing(target: Target) -> list[Instance]:
     """Return the daemons that write to the volume: the deployed ones, on any node, or else this node's."""
     for setups in (target.daemons(), None):
-        instances = resolve_daemons(target.master, target.sandbox, setups)
+        instances = [
+            _replica_with(first, target.name) for first in resolve_daemons(target.master, target.sandbox, setups)
+        ]
         if found := [instance for instance in instances if _writes_to(instance, target.name)]:
             return found
     return []
@@ -77,6 +79,15 @@ def resolve_daemons(master: Path, sandbox: str, setups: Mapping[str, Setup] | No
     entries = configured.entries.values() if configured is not None else ()
     instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
     return [instance for instance in instances if not missing_layers(instance.image)]
+
+
+def _replica_with(first: Instance, name: str) -> Instance:
+    """Return the replica of a daemon whose own volume this is, or else its first instance."""
+    for volume in first.container.volumes.values():
+        if isinstance(volume, DataVolume) and name in volume.replica_names:
+            replica = InstanceName(first.name.sandbox, first.name.process, volume.names.index(name))
+            return resolve_instance(replica, first.entry, first.limits, first.container, first.image)[0] or first
+    return first
 
 
 def _writes_to(instance: Instance, name: str) -> bool:

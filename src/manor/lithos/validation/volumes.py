@@ -37,13 +37,13 @@ from manor.lithos.validation.results import (
 
 
 def with_own_volumes(config: ContainerConfig, name: InstanceName) -> ContainerConfig:
-    """Return the config with this instance's choice among each volume's `replica-names`. A command gets the first."""
-    index = 0 if name.is_command else name.index
-    own = {
-        path: replace(volume, name=volume.names[index % len(volume.names)], replica_names=())
-        for path, volume in config.volumes.items()
-        if isinstance(volume, DataVolume) and volume.name and volume.replica_names
-    }
+    """Return the config with this instance's volumes as the `name`s, before the other replicas'. A command is first."""
+    own = {}
+    for path, volume in config.volumes.items():
+        if isinstance(volume, DataVolume) and volume.name and volume.replica_names and not name.is_command:
+            index = name.index % len(volume.names)
+            first, *others = volume.names[index:] + volume.names[:index]
+            own[path] = replace(volume, name=first, replica_names=tuple(others))
     return replace(config, volumes={**config.volumes, **own}) if own else config
 
 
