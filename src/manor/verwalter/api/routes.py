@@ -127,7 +127,7 @@ def routes(
             anywhere(conflicts.of_role),
             "d",
             LISTING_BYTES_MAX,
-            changes=False,
+            audited=False,
             scope=role_in_path,
         ),
         Route("GET", "/v1/listeners/{role}", anywhere(blocking(listeners.of_role))),
