@@ -93,6 +93,7 @@ class ServiceBackend(Struct, frozen=True, kw_only=True):
 
     entries: list[str] = []
     ready: int = 0
+    ready_addresses: list[str] = []
     draining: dict[str, int] = {}
 
 

@@ -11,8 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from manor.model.ingress.assets import AssetSource, sources_digest
-from manor.model.schedule_parts import Schedule
-from manor.verwalter.images.assets import AssetKeeper
+from manor.model.network.service_map import ReleaseIp
+from manor.model.schedule_parts import Schedule, ServiceBackend, ServicePart
+from manor.verwalter.images.assets import AssetKeeper, _ready_number
 from manor.verwalter.ingress.asset_store import AssetStore
 from tests.verwalter.ingress.test_asset_requests import routes, serving
 from tests.verwalter.ingress.test_asset_store import Site, replaced, withdrawn
@@ -90,6 +91,13 @@ def test_nothing_is_requested_from_a_release_that_is_not_ready(node):
         assert node.requested == ["/static/one.js"]
 
     node.play(scenario)
+
+
+def test_each_of_two_releases_is_reached_by_its_own_address_while_it_is_ready():
+    backend = ServiceBackend(entries=["web-a"], ready=1, ready_addresses=["10.0.0.1"], draining={"web-b": 1})
+    ips = [ReleaseIp(number=n, entry=f"web-{side}", addresses=(f"10.0.0.{n}",)) for n, side in enumerate("ab", 1)]
+    service = ServicePart(number=9, backends={"a": backend}, release_ips=ips)
+    assert [_ready_number(service, entry) for entry in ("web-a", "web-b", "")] == [1, None, None]
 
 
 def test_a_file_is_requested_again_after_an_outage_that_delays_no_update(node):

@@ -309,7 +309,9 @@ def _ready_number(service: ServicePart, entry: str) -> int | None:
     backends = service.backends.values()
     if {name for backend in backends for name in (*backend.entries, *backend.draining)} == {entry}:
         return service.number if any(backend.ready for backend in backends) else None
-    return next((ip.number for ip in service.release_ips if ip.entry == entry and ip.addresses), None)
+    # A release's addresses include those of stopping instances, which may never have been ready.
+    ready = {address for backend in backends for address in backend.ready_addresses}
+    return next((ip.number for ip in service.release_ips if ip.entry == entry and ready & {*ip.addresses}), None)
 
 
 def _routes_of(schedule: Schedule, service: str) -> list[ingress.Route]:
