@@ -6,22 +6,26 @@ import msgspec
 import pytest
 
 from manor.backup import on_node
+from manor.backup.protocol import Response
 from manor.cli.data import backup
 from manor.cli.doctor.production import _check_volumes
 from manor.config.errors import ManorError
-from manor.model.backup_status import NodeBackups, report_backups
+from manor.model.backup_status import UNSAFE, NodeBackups, report_backups
 from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import protection_of
 from manor.model.views.volumes import Inventory, VolumeInfo
+from manor.volume_operations import usage
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.backup_first import back_up_roles, check_backups
 from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volumes.pin import VolumePin
+from manor.volumes.operation import Step
+from manor.volumes.pin import StoredBackup, VolumePin
 from tests.backup.test_node import KEY, configure, make_node, node  # noqa: F401
+from tests.backup.test_restore_plan import pin, taken
 
-pytestmark = [pytest.mark.system, pytest.mark.slow]
 
-
+@pytest.mark.system
+@pytest.mark.slow
 def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(node, monkeypatch):  # noqa: F811
     keys = (KEY, "shop/cache", "blog/data")
     schedule = {"roles": {"shop": {"sandbox": "shop", "no_backup": ["cache"]}, "blog": {"sandbox": "blog"}}}
@@ -67,3 +71,38 @@ def test_a_deployment_backs_up_its_own_volumes_first_and_stops_if_that_fails(nod
 def test_a_volume_that_was_deleted_meanwhile_is_an_error_of_its_own():
     with pytest.raises(ManorError, match="deleted meanwhile"):
         BackupNodes(SimpleNamespace(pins=dict)).back_up(KEY)
+
+
+def test_a_backup_that_may_not_restore_is_a_failure(monkeypatch):
+    response = Response(snapshots=[taken(1, method=UNSAFE)], doubt="the files of etcd were copied while in use")
+    monkeypatch.setattr(BackupNodes, "call", lambda *_: response)
+    with pytest.raises(ManorError, match="copied while in use"):
+        BackupNodes(SimpleNamespace(pins=lambda: {KEY: pin()})).back_up(KEY)
+
+
+def test_data_that_may_go_unused_is_a_failure_unless_that_was_accepted(monkeypatch):
+    warnings = []
+    access = SimpleNamespace(schedule=Schedule, warn=warnings.append)
+    monkeypatch.setattr(usage, "fetch_inventory", lambda _: Inventory({KEY: VolumeInfo(KEY, "a")}, {"a"}))
+    monkeypatch.setattr(BackupNodes, "call", lambda *_: Response(doubt="it has another layout"))
+    with pytest.raises(ManorError, match=f"the data is in {KEY}, but may go unused: it has another layout"):
+        usage.require_used(access, [Step(volume=KEY, target="a")])
+    usage.require_used(access, [Step(volume=KEY, target="a")], accepts_doubt=True)
+    assert len(warnings) == 1
+
+
+def test_a_restore_learns_of_the_backups_that_it_cannot_see(monkeypatch):
+    def fail(*_):
+        raise ManorError("no route")
+
+    stored = [StoredBackup(ts=2, file="2.dump", hosts=["dead"]), StoredBackup(ts=1, file="1.dump", hosts=["a", "gone"])]
+    inventory = Inventory({KEY: VolumeInfo(KEY, "dead", backups=stored)}, {"a"})
+    monkeypatch.setattr(BackupNodes, "inventory", lambda _: inventory)
+    monkeypatch.setattr(BackupNodes, "call", fail)
+    nodes = BackupNodes(SimpleNamespace(remote=fail), unseen=[])
+    assert nodes.list_stored("shop") == nodes.catch_up("shop", ["a"]) == []
+    assert nodes.unseen == [
+        "the backups on dead are left out: it is dead",
+        "the backups on a are left out: no route",
+        "a may have later writes than the repository: no route",
+    ]

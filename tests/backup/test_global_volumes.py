@@ -25,8 +25,13 @@ volumes:
   cache:
     x-manor: { backup: false }
 """
-REPLICAS = """\
-  web: { image: oci:busybox, init: true, command: busybox sleep 99999, volumes: [/uploads], deploy: { replicas: 2 } }
+AUTOSCALED = """\
+  web:
+    image: oci:busybox
+    init: true
+    command: busybox sleep 99999
+    volumes: [/uploads]
+    x-manor: { autoscale: 1-2 }
 """
 
 
@@ -82,7 +87,7 @@ def test_each_nodes_copy_is_backed_up_and_restored(tmp_path):
         manor("volumes", "load", "spool@node2", "spool.tar.gz")
         assert inboxes() == ["last-node1", "last-node1"]
 
-        (project / "compose.yaml").write_text(COMPOSE.replace("volumes:\n", f"{REPLICAS}volumes:\n"))
+        (project / "compose.yaml").write_text(COMPOSE.replace("volumes:\n", f"{AUTOSCALED}volumes:\n"))
         manor("deploy", "--yes")
         manor("stop", "web")
         done = user.complete(project, "backup", "now", "shop", status=1)

@@ -381,3 +381,9 @@ def test_a_broken_compose_file_does_not_prevent_a_backup_of_everything(tmp_path,
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("services: {")
     assert ProjectSelection().narrowing_name is None
+
+
+def test_a_volume_that_no_service_has_used_is_no_hazard():
+    unused = VolumePin(host="a", ts=HOUR, confirmed=True)
+    result = plan(facts([taken(2)], {DATA: pin(), CACHE: unused}))
+    assert ([step.volume for step in result.steps], result.hazards) == ([DATA], [])

@@ -245,6 +245,8 @@ class TroubledCluster(VirtualClock):
         if query.get("node") in self.deaf:
             self.sleep(20)
             raise Response(503, f"{query['node']} does not respond")
+        if route == "/v1/last_backup":
+            return {}
         if "compare" in query:
             return self._compare(route.rpartition("/")[2], body)
         if route == "/v1/next-schedule":

@@ -205,6 +205,8 @@ def _starts_empty(
             f"{lack}, and is lost; fill it with `manor volumes load {key} SOURCE --node NODE`, "
             "or start it empty with --allow-empty"
         )
+    if key in facts.pins and not facts.pins[key].has_existed:
+        return False
     if not is_excluded:
         plan.hazards.append(f"{lack}, and is left as it is; name the other volumes to restore only those")
     elif has_backups:

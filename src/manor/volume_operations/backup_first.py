@@ -19,7 +19,7 @@ def check_backups(transfer: VolumeAccess, roles: Iterable[str]) -> Iterator[Find
     coverage = _coverage_of(transfer, roles)
     for line in describe_missed(coverage):
         yield Finding(Severity.ERROR, f"--backup needs a backup of every volume, but {line}")
-    for host in sorted({pin.host for pin in coverage.covered.values() if pin.exists}):
+    for host in sorted({pin.host for pin in coverage.covered.values() if pin.has_existed}):
         if not BackupNodes(transfer).call(host, ReadStatus()).id:
             yield Finding(
                 Severity.ERROR, f"--backup needs backups, which are not enabled on {host}; run `manor backup enable`"
@@ -32,7 +32,7 @@ def back_up_roles(transfer: VolumeAccess, roles: Iterable[str]) -> None:
     for line in describe_left_out(coverage):
         transfer.say(line)
     for attempt in back_up_together(
-        BackupNodes(transfer), [key for key, pin in coverage.covered.items() if pin.exists]
+        BackupNodes(transfer), [key for key, pin in coverage.covered.items() if pin.has_existed]
     ):
         key = attempt.volume
         if attempt.error is not None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from manor.config.errors import ManorError
-from manor.model.views.migrations import has_run_since
+from manor.model.views.migrations import has_run_since, migration_hazards
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.transfer.order import Content
 from manor.volume_operations.access import VolumeAccess
@@ -52,6 +52,8 @@ def prepare_load(access: VolumeAccess, request: LoadRequest) -> LoadPlan:
     if surprise:
         hazards.append(f"{request.source} may be the wrong source: {surprise}")
     is_current = kept_at is not None and has_run_since(access.schedule(), volume.name, kept_at)
+    if not is_current:
+        hazards += migration_hazards(access.schedule(), [volume.name])
     return LoadPlan(volume=volume, node=node, hazards=hazards, is_of_running_release=is_current)
 
 

@@ -20,7 +20,7 @@ from manor.backup.restore_records import chosen_backups, restored_releases
 from manor.config.errors import ManorError
 from manor.http.agent_clock import cluster_time
 from manor.model.responses import NodeInfo
-from manor.model.views.migrations import migration_warnings
+from manor.model.views.migrations import migration_hazards, migration_warnings
 from manor.model.views.volumes import Inventory, deployed_mounts, take_inventory
 from manor.transfer.order import Content
 from manor.volume_operations.backup_nodes import BackupNodes
@@ -69,7 +69,9 @@ class Restore:
         backup_nodes = [snapshot.node for snapshot in snapshots if snapshot.method == STORED]
         steps = [_operation_step(step, facts) for step in plan.steps]
         nodes.transfer.operations.require_participants(steps, backup_nodes)  # before a node is fenced
-        plan.warnings += migration_warnings(nodes.transfer.schedule(), restored_releases(plan, facts))
+        schedule, releases = nodes.transfer.schedule(), restored_releases(plan, facts)
+        plan.warnings += migration_warnings(schedule, releases)
+        plan.hazards += migration_hazards(schedule, releases)
         spaces = {
             step.volume: nodes.measure(step.snapshot, step.volume, step.node) for step in plan.steps if step.snapshot
         }

@@ -27,6 +27,7 @@ from manor.provision.remote import Remote
 from manor.transfer.order import Content, Order, Peer
 from manor.trust.keys import KEY_BYTES
 from manor.volume_operations.runs import await_runs
+from manor.volumes.node_copies import shared_name
 from manor.volumes.operation import Operation, Phase, Step, running_on
 
 _START: Final[Call[Order, str]] = Call(name="start-transfer", response=str)
@@ -163,6 +164,8 @@ class Operations:
             raise ManorError(describe(operation))
         volumes = ", ".join(operation.volumes)
         for key in operation.volumes:
+            # A server that was killed meanwhile has lost only writes that are replaced.
+            changes.forget(shared_name(key))
             changes.made(key, f"the data of {volumes} is in place after {operation.reason}")
         return operation
 

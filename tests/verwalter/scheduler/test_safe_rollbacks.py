@@ -19,7 +19,7 @@ from manor.lithos.network.pauses import track_pauses
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
-from manor.model.views.migrations import migration_warnings
+from manor.model.views.migrations import migration_hazards
 from manor.model.views.releases import list_releases
 from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import answer_to, images, running
@@ -313,12 +313,12 @@ def test_a_crash_after_a_migration_fails_the_command_at_once_with_the_ways_out()
     assert (shop.run(20), shop.role.ready) == ("v1", shop.role.wanted)
 
 
-def test_a_restore_warns_that_a_kept_release_would_migrate_again():
+def test_a_kept_release_that_would_migrate_again_is_a_hazard_of_a_restore():
     shop = crash_after_a_migration()
-    [warning] = migration_warnings(Schedule(shop.play.schedule), {"shop/db": "v1"})
-    assert warning.startswith("v2 is not ready") and warning.endswith("Run `manor rollback -p shop` first")
+    [hazard] = migration_hazards(Schedule(shop.play.schedule), ["shop/db"])
+    assert hazard.startswith("v2 is not ready") and hazard.endswith("Run `manor rollback -p shop` first")
     shop.act("rollback")
-    assert migration_warnings(Schedule(shop.play.schedule), {"shop/db": "v1"}) == []
+    assert migration_hazards(Schedule(shop.play.schedule), ["shop/db"]) == []
 
 
 def test_an_observation_from_before_the_crash_decides_nothing():

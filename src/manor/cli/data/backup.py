@@ -30,12 +30,14 @@ def _now(context: Context) -> int:
     nodes, status = _nodes(context), 0
     name = selected_name(context, nodes.transfer.pins())
     coverage = fetch_coverage(nodes, partial(is_selected, name=name))
-    keys = [key for key, pin in coverage.covered.items() if not pin.awaits_dump]
-    if not (keys or coverage.left_out or coverage.missed):
+    keys = [key for key, pin in coverage.covered.items() if pin.has_existed]
+    if not (coverage.covered or coverage.left_out or coverage.missed):
         raise NotFound("there is no such volume to back up; deploy its project first, or see `manor volumes`")
     local = context.project.local_services() if name is None else None
     if local is not None and 0 < sum(is_selected(key, local[0]) for key in keys) < len(keys):
         context.warn(f"this backs up all projects; `manor backup now {local[0]}` backs up only this one")
+    for key in sorted(coverage.covered.keys() - keys):
+        print(f"{key}: no data yet, because no service has used it")
     for line in describe_left_out(coverage):
         print(line)
     for line in describe_missed(coverage):

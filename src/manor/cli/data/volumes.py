@@ -22,7 +22,7 @@ from manor.config.errors import ManorError, NotFound
 from manor.findings import report_findings, warn
 from manor.kernel.threads import preload_msgspec_types
 from manor.model.cluster_actions import PromoteVolume
-from manor.model.views.migrations import migration_warnings
+from manor.model.views.migrations import migration_hazards, migration_warnings
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.volume_operations.access import VolumeAccess
 from manor.volume_operations.evidence import gather_evidence
@@ -195,7 +195,7 @@ class Volumes:
         elif volume.off_site and volume.off_site.ts > written_ts:
             age = ago(volume.off_site.ts)
             risk += f"; the repository's backup from {age} may be newer (`manor backup restore --lost`)"
-        report_hazards([risk], self._access.say)
+        report_hazards([risk, *migration_hazards(self._access.schedule(), [volume.name])], self._access.say)
         for warning in self._migration_warnings(volume.name):
             warn(warning)
         refusal = f"nothing was changed; to use the older copy on {options.node} all the same, add --yes"

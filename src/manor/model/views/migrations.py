@@ -35,6 +35,16 @@ def pending_jobs(schedule: Schedule, project: str) -> tuple[str, ...]:
     return tuple(role.migrations if role.unmigrated_volumes else schedule.partial_state_of(project).preparing_errors)
 
 
+def migration_hazards(schedule: Schedule, keys: Collection[str]) -> list[str]:
+    """Return a hazard for each project whose failed release could change the data that volumes are about to get."""
+    return [
+        f"{kept} is not ready but still in place, so it would start on this data and may migrate it again."
+        f" Run `manor rollback -p {project}` first"
+        for project in _roles_sharing(schedule, keys)
+        if (kept := _kept_release(schedule, project)) is not None
+    ]
+
+
 def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[str]:
     """Return a warning for each project whose jobs may not have run on the data that volumes are about to get.
 
@@ -42,11 +52,7 @@ def migration_warnings(schedule: Schedule, releases: Mapping[str, str]) -> list[
     """
     warnings = []
     for project, role in _roles_sharing(schedule, releases).items():
-        if (kept := _kept_release(schedule, project)) is not None:
-            warnings.append(
-                f"{kept} is not ready but still in place, so it would start on this data and may migrate it again."
-                f" Run `manor rollback -p {project}` first"
-            )
+        if _kept_release(schedule, project) is not None:
             continue
         own = {key: release for key, release in releases.items() if key.startswith(f"{role.sandbox}/")}
         doubtful = {key: release for key, release in own.items() if release != role.version}
