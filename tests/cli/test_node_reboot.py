@@ -220,6 +220,29 @@ def test_a_drain_returns_when_the_others_are_gone_and_names_what_stays(cluster):
     assert list(world.play.machines["n3"].instances) == ["shop/db-a.0"]
 
 
+def test_a_drain_waits_for_the_successor_of_a_service_that_stops_first(cluster):
+    world = cluster({"beat": {"update-order": "stop-first"}})
+    (node,) = (name for name, machine in world.play.machines.items() if machine.instances)
+    successor = {"state": "starting"}
+
+    def report(document):
+        for name in document["nodes"].keys() - {node}:
+            for instance in document["nodes"][name]["report"]["instances"].values():
+                instance.update(successor)
+
+    edit_input(world.play, report)
+    node_reboot.change_node(world, DrainNode(node=node))
+    # A second command, which has not seen the service leave, waits too.
+    for _ in range(2):
+        with pytest.raises(ManorError, match="shop/beat to be ready on another node"):
+            drain.wait_for_moves(world, node, within_s=30)
+    successor.update(state="failed", error="exited with code 3")
+    with pytest.raises(ManorError, match=f"shop/beat has left {node}, but does not start: exited with code 3"):
+        drain.wait_for_moves(world, node)
+    successor.clear()
+    assert drain.wait_for_moves(world, node) == []
+
+
 def test_a_kernel_is_pending_until_the_next_boot(tmp_path, monkeypatch):
     for directory in ("boot", "run"):
         (tmp_path / directory).mkdir()

@@ -29,6 +29,7 @@ from manor.verwalter.default_sandbox import DefaultSandbox
 
 RECORDED = Path(__file__).with_name("stored_releases")
 ORIGIN = re.compile(r"^origin:\n(  .*\n)*", re.MULTILINE)  # no part of the content, so it may gain fields
+STOPS_ON_ERROR = "    stops_on_error: true\n"  # no part of the content either
 
 COMPOSE = """
 name: shop
@@ -205,7 +206,8 @@ def test_a_project_gives_the_recorded_release(node, name):
         node.publish("v1", recorded(earlier))
     deploy_as_v2(name)
     published = node.releases.text("shop", "v2").decode()
-    assert ORIGIN.sub("", published) == ORIGIN.sub("", recorded(name).decode())
+    assert published.count(STOPS_ON_ERROR) == (2 if name == "compose" else 0)
+    assert ORIGIN.sub("", published).replace(STOPS_ON_ERROR, "") == ORIGIN.sub("", recorded(name).decode())
     origin = check_metadata(recorded(name), name)["origin"]
     expected = {key: origin[key] for key in origin.keys() - {"deployer", "deployed_at"}}
     if name in CHANGED_GUARANTEES:

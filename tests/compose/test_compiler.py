@@ -344,7 +344,16 @@ def test_a_service_of_another_profile_is_still_in_the_file(directory):
 
 def test_no_replicas_do_not_silently_leave_a_job_scheduled(directory):
     compiled = Compiled(directory, "services: {job: {build: ., deploy: {replicas: 0}, x-manor: {schedule: '@daily'}}}")
-    assert "`deploy.replicas` is ignored" in compiled.warnings
+    assert "`job` is a job, which runs once whatever its count is" in compiled.hazards
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [("", True), ("restart: unless-stopped", False), ("restart: 'no'", False), ("ports: [80]", False)],
+)
+def test_only_a_service_without_a_policy_or_ports_is_marked_to_stop_on_an_error(directory, keys, expected):
+    release = Compiled(directory, f"services: {{a: {{build: ., {keys}}}}}").native.spec
+    assert release.daemons["a"].stops_on_error is expected
 
 
 def test_an_alias_that_other_projects_cannot_resolve_is_a_hazard(directory):

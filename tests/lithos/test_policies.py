@@ -39,6 +39,27 @@ def test_restart_policy(policy: str, ending: Ending, state: str, failures: int) 
     assert world.status().state == state
 
 
+@pytest.mark.parametrize(
+    ("ending", "options", "boot_id", "is_restarted"),
+    [
+        (FAILURE, {}, "boot", False),
+        (Ending(code=128), {}, "boot", False),
+        (Ending(code=255), {}, "boot", False),
+        (FAILURE, {}, "an earlier boot", True),
+        (FAILURE, {"health": Probe(exec=("check",))}, "boot", True),
+        (Ending(signal=signal.SIGSEGV), {}, "boot", True),
+        (Ending(code=128 + signal.SIGKILL), {}, "boot", True),
+        (Ending(code=1, out_of_memory=True), {}, "boot", True),
+    ],
+)
+def test_a_command_without_a_policy_stays_stopped_after_an_error_of_its_own(ending, options, boot_id, is_restarted):
+    world = running(instance(restart="auto", of=entry(stop_on_error=boot_id), **options))
+    world.end(WEB, ending)
+    assert launches(world.tick(100.0)) == [WEB] * is_restarted
+    if not is_restarted:
+        assert world.status().state == "failed" and "`restart: unless-stopped`" in world.status().error
+
+
 @pytest.mark.parametrize(("failure", "state"), [(None, "starting"), ("refused", "completed")])
 def test_what_has_accepted_a_connection_is_a_server_and_never_complete(failure: str | None, state: str) -> None:
     world = running(instance(restart="auto", readiness=Probe(tcp="80", deadline=5.0, on_deadline="ready")))

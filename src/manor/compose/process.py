@@ -101,7 +101,7 @@ def process_options(service: Service) -> Data:
         "kill-if-unhandled": service.spec.stop_grace_period is None or None,
         "sysctls": sysctls(service),
     }
-    policy = _policy_on_cluster(service)
+    policy = policy_on_cluster(service)
     if not service.is_command:
         options |= {
             "restart": policy.condition,
@@ -133,7 +133,7 @@ def start_rules(service: Service, ports: Sequence[str]) -> Data:
     has_volume = any(mount.type != "tmpfs" and not mount.read_only for mount in service.spec.volumes)
     port_wait = WORKER_PORT_WAIT_S if _may_be_worker(service) else SERVER_PORT_WAIT_S
     rules = {
-        "patient": has_volume or _policy_on_cluster(service).condition == "no",
+        "patient": has_volume or policy_on_cluster(service).condition == "no",
         "port-wait": None if _takes_outside_traffic(service) else port_wait,
         "other-ports": None if service.has_domains else tcp_ports[1 : 1 + OTHER_PORTS_MAX],
         "interval-max": None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
@@ -141,7 +141,7 @@ def start_rules(service: Service, ports: Sequence[str]) -> Data:
     return given(rules)
 
 
-def _policy_on_cluster(service: Service) -> RestartPolicy:
+def policy_on_cluster(service: Service) -> RestartPolicy:
     """Return the stated restart policy, or else `always` for a server and `auto` for the rest.
 
     Docker's default, `no`, would leave a crashed server down. What is plainly a server can never be complete.

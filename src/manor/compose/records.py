@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from manor.compose.mounts import external_volumes, is_switched_on, volume_name
 from manor.compose.parser.model import Project
 from manor.compose.ports import listening_ports
-from manor.compose.process import restart_policy
+from manor.compose.process import policy_on_cluster, restart_policy
 from manor.compose.scheduling import awaited_daemons, is_paced_by_readiness, only_started_daemons
 from manor.compose.service import Service
 from manor.compose.spec import ProjectSpec
@@ -32,6 +32,7 @@ def daemon_record(
         restarts_with=[name for name in awaited_daemons(service, services) if service.spec.depends_on[name].restart],
         min_age_once=is_paced,
         start_ahead=is_paced and "batch" not in update_options,
+        stops_on_error=policy_on_cluster(service).condition == "auto",
         hostname=hostname_record(service.project.spec, service.name, service.target.kept_hostnames),
         assets=_assets_setting(service),
     )

@@ -143,6 +143,7 @@ def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
                 process.pop("named_ports", None)
                 process.pop("untracked_bases", None)
                 process.pop("max_retries", None)
+                process.pop("stops_on_error", None)
     return stripped
 
 

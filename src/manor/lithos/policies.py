@@ -6,7 +6,7 @@ from typing import Final
 
 from manor.lithos.formats.container import ContainerConfig
 from manor.lithos.formats.state import Drain, Ending, Record
-from manor.lithos.validation.results import ResolvedProbe
+from manor.lithos.validation.results import Instance, ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start
 FIRST_CONNECTS_S: Final = 0.02  # likewise for `tcp`, which costs a closed port nothing
@@ -55,10 +55,13 @@ def longest_stop_s(record: Record) -> float:
     return record.pre_stop_delay + record.hooks.pre_stop_timeout + record.kill_timeout
 
 
-def is_restarted(config: ContainerConfig, record: Record, ending: Ending, restarts: int) -> bool:
+def is_restarted(instance: Instance, record: Record, ending: Ending, restarts: int) -> bool:
     """Return whether a container that has exited by itself starts again, after that many restarts."""
+    config = instance.container
     if config.restart == "auto":
-        return ending.code != 0 or _has_listened(config, record)
+        stops_on_error = instance.entry.stop_on_error == record.boot_id and config.health is None
+        is_final = ending.code == 0 or (stops_on_error and not ending.was_killed)
+        return not is_final or _has_listened(config, record)
     if config.restart == "on-failure":
         return ending.code != 0 and (config.restart_limit is None or restarts < config.restart_limit)
     return config.restart == "always"

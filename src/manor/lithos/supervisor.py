@@ -489,7 +489,7 @@ class Supervisor:
             return []
         ending = life.ending or Ending(signal=signal.SIGKILL)
         assert slot.record is not None
-        if is_restarted(slot.instance.container, slot.record, ending, slot.restarts):
+        if is_restarted(slot.instance, slot.record, ending, slot.restarts):
             return []
         actions = self._store_exit(slot, None if ending.code == 0 else str(ending), now)
         slot.final_exit = self.final_exits[str(slot.name)]
@@ -498,11 +498,14 @@ class Supervisor:
 
     def _store_exit(self, slot: Slot, failure: str | None, now: float) -> Actions:
         assert slot.instance is not None
+        outcome = "its restart policy leaves it stopped"
+        if slot.instance.container.restart == "auto":
+            outcome = "stays stopped; to have it restarted, write `restart: unless-stopped`"
         self.final_exits[str(slot.name)] = FinalExit(
             config=slot.instance.config,
             boot_id=self._boot_id,
             at=round((now + self._to_epoch_s) * 1000),
-            error=failure and f"{failure}, and its restart policy leaves it stopped",
+            error=failure and f"{failure}, and {outcome}",
         )
         return [e.WriteFinalExits(dict(self.final_exits))]
 

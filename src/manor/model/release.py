@@ -72,6 +72,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         min_age_once: after one instance has reached `min-age`, the others count as soon as they are ready.
         start_ahead: while new instances wait for `min-age`, further ones start, up to one for each node.
         max_retries: how often a Compose project's migration may fail in a first deployment, if that is limited.
+        stops_on_error: its Compose file has no `restart`, so it stays stopped after an error unless it is a server.
         architecture: that of its image. Without one, it may be placed on any node.
         assets: `DIRECTORY:URL_PATH` of its public files; see `ingress/assets.py`.
         named_volumes: the volumes that its container config mounts.
@@ -98,6 +99,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     min_age_once: bool = False
     start_ahead: bool = False
     max_retries: int | None = 0
+    stops_on_error: bool = False
     architecture: str | None = None
     source: ImageSource | None = None
     hostname: HostnameRecord | None = None

@@ -348,6 +348,19 @@ class Scaling(_Fixed, frozen=True, kw_only=True):
     low_max: int = 0
 
 
+class FirstRun(_Fixed, frozen=True, kw_only=True):
+    """Where the instances of an entry were started; see `scheduler/roles/first_runs.py`."""
+
+    boots: dict[str, str] = {}  # host name -> its boot id at the time
+
+    # The most instances that each node has had, and the most that were wanted. Only a move adds places beyond those.
+    places: dict[str, int] = {}
+    wanted: int = 0
+
+    # It has moved, or is a server.
+    is_over: bool = False
+
+
 class Run(_Fixed, frozen=True, kw_only=True):
     """A one-shot job that was requested and is not known to have finished."""
 
@@ -455,8 +468,10 @@ class RoleState(_State, kw_only=True):
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
     completed: dict[str, Completion] = {}
+    first_runs: dict[str, FirstRun] = {}  # by entry
     place: Places = {}
     vacancies: dict[str, dict[str, int]] = {}  # daemon -> host name -> writable layers that await an instance
+    drained_from: dict[str, list[str]] = {}  # daemon -> the draining nodes that it has left without a ready successor
     ports: Ports = {}
     runs: dict[str, Run] = {}
     migrated: dict[str, dict[str, int]] = {}  # command -> the `fills` of its last successful run

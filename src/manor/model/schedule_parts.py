@@ -126,6 +126,7 @@ class DaemonEntry(Struct, frozen=True):
     config: str | None
     instances: int
     variables: Mapping[str, object]
+    stop_on_error: str | UnsetType = UNSET  # see lithos' `ProcessEntry`
 
     @classmethod
     def read(cls, entry: Mapping[str, Any]) -> Self:

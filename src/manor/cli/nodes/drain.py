@@ -8,7 +8,7 @@ from typing import Final
 
 from manor.client.conditions.nodes import DRAINED_WITHIN_S, drains_within_s
 from manor.client.conditions.reports import require_reports
-from manor.client.conditions.services import SETTLED_STATES
+from manor.client.conditions.services import SETTLED_STATES, is_stuck
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
@@ -16,6 +16,7 @@ from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
 from manor.deployment.nodes.drain import Resident, residents
 from manor.http.client import Client
 from manor.model.role_state import STABLE_MS
+from manor.model.views.services import ServiceStatus
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
 from manor.provision.errors import SetupFailed
@@ -46,7 +47,7 @@ def awaited_mode(view: ClusterView, node: str, mode: str) -> str | None:
 
 
 def wait_for_moves(agent: Client, node: str, within_s: float | None = None, say: Say = to_stderr) -> list[Resident]:
-    """Wait until all that can leave a draining node has stopped there. Return the rest.
+    """Wait until all that can leave a draining node has stopped there and is ready elsewhere. Return the rest.
 
     Without `within_s`, it waits as long as the services may take to start and stop.
     """
@@ -78,6 +79,16 @@ class Evacuated:
             blocked = self._blocked(staying, snapshot.now)
             leaving = [resident.name for resident in staying if resident.tie is None and resident.name not in blocked]
         missing = f"{', '.join(leaving)} to leave {node}" if leaving else _awaited_volume(view, node)
+        if missing is None and (successors := _awaited_successors(view, node)):
+            for service in successors:
+                # One without a node may only wait for its image or its volume, so no waiting time counts against it.
+                if is_stuck(service, waited_s=0):
+                    name = f"{service.project}/{service.service}"
+                    return Failed(
+                        f"{name} has left {node}, but does not start: {service.error}; see `manor logs {name}`"
+                    )
+            names = ", ".join(f"{service.project}/{service.service}" for service in successors)
+            missing = f"{names} to be ready on another node"
         if missing is None:
             return Done(staying)
         return Waiting(missing, remedy=_SEE_STATUS, within_s=self.within_s or drains_within_s(view.projects.values()))
@@ -87,6 +98,17 @@ class Evacuated:
         names = [resident.name for resident in staying if resident.obstacle]
         self._blocked_since = {name: self._blocked_since.get(name, now) for name in names}
         return {name for name, since in self._blocked_since.items() if now - since >= _OBSTACLE_LASTS_S}
+
+
+def _awaited_successors(view: ClusterView, node: str) -> list[ServiceStatus]:
+    """Return the services that have stopped on the node first, and are not ready elsewhere yet."""
+    return [
+        view.services(project)[name]
+        for project in view.projects
+        if (state := view.schedule.state_of(project)) is not None
+        for name, nodes in state.drained_from.items()
+        if node in nodes and name in view.services(project)
+    ]
 
 
 def _returned_volume(view: ClusterView, node: str) -> str | None:

@@ -25,6 +25,7 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     after: tuple[str, ...] = ()
     keep_layers: Annotated[int, Range(0, 100_000)] = 0
+    stop_on_error: str | None = None  # the id of the boot during which `restart: auto` takes an error as final
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
         length = sum(len(name) + len(value) for name, value in self.variables.items())

@@ -63,7 +63,7 @@ def count_ends(slot: Slot, life: Life, now: float) -> Actions:
     if ending.out_of_memory:
         slot.oom_kills += 1
         actions.append(e.Count(entry, "oom_kills"))
-    may_complete = slot.instance is not None and not is_restarted(slot.instance.container, record, ending, 0)
+    may_complete = slot.instance is not None and not is_restarted(slot.instance, record, ending, 0)
     has_completed = may_complete and ending.code == 0 and slot.phase not in STOPPING_PHASES
     if not has_completed and counts_as_failure(record, ending, killed=slot.phase is Phase.KILLED):
         actions.append(e.Count(entry, "failures", deaths))

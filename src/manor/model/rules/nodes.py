@@ -59,6 +59,7 @@ class Node(msgspec.Struct, frozen=True):
     schedule: str | None = None  # hash of the schedule it has stored
     protocol: int = PROTOCOL
     id: str = ""  # of the machine
+    boot_id: str = ""
     former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
     container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
     architecture: str = ""  # empty if it reports none
@@ -151,6 +152,7 @@ def resolve_nodes(
             schedule=report.schedule,
             protocol=report.protocol,
             id=node.id,
+            boot_id=report.boot_id,
             former_ids=tuple(node.former_ids or ()),
             container_format=report.container_format,
             architecture=report.architecture,

@@ -6,6 +6,7 @@ So the nodes' reports decide, once there are any.
 
 from __future__ import annotations
 
+from manor.model.release import ServiceRecord
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
@@ -35,14 +36,23 @@ def note_listening(role: RoleRound) -> None:
 
 def is_worker(role: RoleRound, daemon: str) -> bool:
     """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
-    records = [record for slot in role.state.slots if (record := role.daemon_record(daemon, slot)) is not None]
-    if all(record.named_ports is None for record in records):
+    if all(record.named_ports is None for record in _records(role, daemon)) or is_declared_server(role, daemon):
         return False
-    daemons = role.declaration.daemons
-    declared = daemons[daemon]
-    ports = [port for record in records for port in (*(record.named_ports or ()), *record.exposed_ports)]
-    if declared.domains or declared.routes or declared.publish or any(port.endswith("/udp") for port in ports):
-        return False
-    is_needed = any(daemon in other.after for other in daemons.values())
+    is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
     is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
-    return not role.state.listening.get(daemon, bool(ports) or is_needed)
+    return not role.state.listening.get(daemon, bool(_ports(role, daemon)) or is_needed)
+
+
+def is_declared_server(role: RoleRound, daemon: str) -> bool:
+    """Return whether a daemon takes traffic from outside, or has a UDP port, which the nodes do not observe."""
+    declared = role.declaration.daemons[daemon]
+    has_udp_port = any(port.endswith("/udp") for port in _ports(role, daemon))
+    return bool(declared.domains or declared.routes or declared.publish) or has_udp_port
+
+
+def _records(role: RoleRound, daemon: str) -> list[ServiceRecord]:
+    return [record for slot in role.state.slots if (record := role.daemon_record(daemon, slot)) is not None]
+
+
+def _ports(role: RoleRound, daemon: str) -> list[str]:
+    return [port for record in _records(role, daemon) for port in (*(record.named_ports or ()), *record.exposed_ports)]

@@ -22,6 +22,7 @@ from manor.model.rules.volume_groups import local_hosts
 from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node
+from manor.verwalter.scheduler.roles.first_runs import record_first_runs
 from manor.verwalter.scheduler.roles.first_version import needed_first
 from manor.verwalter.scheduler.roles.layers import find_layers, record_vacancies
 from manor.verwalter.scheduler.roles.placement import (
@@ -177,6 +178,9 @@ class Allocator:
         }
         state.place = dict(sorted(state.place.items()))
         record_vacancies(role, key, layers)
+        record_first_runs(role, key)
+        if key not in role.hosts:
+            _record_departures(role, key, before)
         return placed
 
     def _may_return_home(self, role: RoleRound, request: Request) -> bool:
@@ -343,6 +347,27 @@ def _find_homes(role: RoleRound, key: str, daemon: Daemon) -> Homes | None:
         reason = "its instances share a writable mount of files on one node; `:ro` lets them spread"
         return Homes(hosts=[host] if host and is_allowed else [], has_files=False, reason=reason)
     return None
+
+
+def _record_departures(role: RoleRound, key: str, before: Mapping[str, Counts]) -> None:
+    """Record the draining nodes that a stop-first daemon has left, until all its instances are available again."""
+    state = role.state
+    places = state.place.get(key, {})
+    hosts = set(state.drained_from.get(key, ()))
+    for host in {host for counts in before.values() for host in counts}:
+        if _count_on(places, host) < _count_on(before, host) and pacing.stops_first(role, key):
+            hosts.add(host)
+    hosts = {host for host in hosts if host in role.nodes and role.nodes[host].mode == "drain"}
+    if hosts and sum(role.ready(key, slot, role.placed(key, slot)) for slot in state.slots) >= role.total(key):
+        hosts = set()
+    departures = {**state.drained_from, key: sorted(hosts)}
+    state.drained_from = {
+        name: nodes for name, nodes in sorted(departures.items()) if nodes and name in role.declaration.daemons
+    }
+
+
+def _count_on(places: Mapping[str, Counts], host: str) -> int:
+    return sum(counts.get(host, 0) for counts in places.values())
 
 
 def _awaited_dependency(role: RoleRound, daemon: str) -> str | None:

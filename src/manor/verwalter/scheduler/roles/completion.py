@@ -18,6 +18,7 @@ from manor.model.role_state import Completion
 from manor.model.rules.nodes import COMPLETED, Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.workers import is_worker
+from manor.verwalter.scheduler.roles.first_runs import final_error_boot
 from manor.verwalter.scheduler.roles.volumes import locate_daemon
 
 
@@ -73,7 +74,8 @@ def has_left_node(role: RoleRound, daemon: str, slot: str, host: str) -> bool:
 def _leaves_after_failure(role: RoleRound, daemon: str, slot: str) -> bool:
     placed = _placed(role, daemon, slot)
     has_ended = all(has_completed_on(role, daemon, slot, host, or_failed=True) for host in placed)
-    if not has_ended or role.state.update is not None or not is_worker(role, daemon):
+    is_command = is_worker(role, daemon) or any(final_error_boot(role, daemon, slot, host) for host in placed)
+    if not has_ended or role.state.update is not None or not is_command:
         return False
     return _count_staying(role, daemon, slot) < sum(placed.values())
 

@@ -49,6 +49,7 @@ from manor.verwalter.scheduler.roles.assets import asset_sources
 from manor.verwalter.scheduler.roles.data_checks import data_request
 from manor.verwalter.scheduler.roles.database_stores import successions
 from manor.verwalter.scheduler.roles.failed_starts import pause_limit_s
+from manor.verwalter.scheduler.roles.first_runs import final_error_boot
 from manor.verwalter.scheduler.roles.layers import find_layers, list_layer_entries
 from manor.verwalter.scheduler.roles.migrations import migrations_of, unmigrated_volumes
 from manor.verwalter.scheduler.roles.placement import Counts, Placed
@@ -406,6 +407,7 @@ def _entries(role: RoleRound, key: str, slot: str, setup: Setup, host: str, coun
         config=setup.config,
         instances=count,
         variables=setup.variables,
+        stop_on_error=final_error_boot(role, key, slot, host) or UNSET,
     )
     ports = role.state.ports.get(key, {}).get(slot, {}).get(host)
     if ports is None:
