@@ -39,7 +39,7 @@ def choose_instances(
     placed: dict[str, list[str]] = {}
     for placement in schedule.placements:
         if (placement.role, placement.daemon) == (role, daemon):
-            for number in range(placement.count):
+            for number in placement.indexes:
                 instance = f"{sandbox}/{placement.process}.{number}"
                 if index in (None, number) or name_instance(instance).endswith(f".{index}"):
                     placed.setdefault(placement.host, []).append(instance)

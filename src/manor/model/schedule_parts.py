@@ -180,6 +180,11 @@ class Placement(Struct, frozen=True, gc=False):
     port: object
     # Whether it is on the side of a blue-green update that does not serve.
     is_hidden: bool
+    first_index: int = 0
+
+    @property
+    def indexes(self) -> range:
+        return range(self.first_index, self.first_index + self.count)
 
     def instance_name(self, number: int) -> str:
         return f"{self.process}.{number}" if self.sandbox is None else f"{self.sandbox}/{self.process}.{number}"
@@ -386,11 +391,12 @@ class ScheduleResponse(Struct, frozen=True, dict=True):
 
 def _read_placements(role: str, host: str, sandbox: str | None, part: Mapping[str, Any]) -> Iterator[Placement]:
     """Yield a role's entries on one node. Every round reads all of them, so this avoids `convert_leniently`."""
-    hidden = part.get("hidden")
+    hidden, first_indexes = part.get("hidden"), part.get("first_indexes")
     for process, document in sorted(part["daemons"].items()):
         if not isinstance(document, _MAPPING):
             continue
         entry = DaemonEntry.read(document)
+        first_index = first_indexes.get(process) if isinstance(first_indexes, _MAPPING) else None
         yield Placement(
             role,
             host,
@@ -402,4 +408,5 @@ def _read_placements(role: str, host: str, sandbox: str | None, part: Mapping[st
             image=entry.image,
             port=entry.variables.get("port"),
             is_hidden=hidden is not None and hidden == entry.slot,
+            first_index=first_index if type(first_index) is int else 0,
         )

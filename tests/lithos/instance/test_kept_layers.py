@@ -138,15 +138,15 @@ def test_a_renamed_entry_takes_over_each_layer_once_its_container_has_exited(mac
         wait_for_starts(machine, name, name)
     old = [root_of(machine, name) for name in ("old.0", "old.1")]
 
-    assert machine.switch({"old": entry(1, keep=2), "new": entry(1, keep=2)}).returncode == 0
-    wait_until(lambda: 'layer of "shop/old.1", which is still stopping' in machine.error("shop/new.0"), "a delay")
-    (old[1] / "leave").touch()
-    wait_for_starts(machine, "new.0", "old.1", "new.0")
+    assert machine.switch({"old": entry(1, keep=2) | {"first-index": 1}, "new": entry(1, keep=2)}).returncode == 0
+    wait_until(lambda: 'layer of "shop/old.0", which is still stopping' in machine.error("shop/new.0"), "a delay")
+    (old[0] / "leave").touch()
+    wait_for_starts(machine, "new.0", "old.0", "new.0")
 
     assert machine.switch({"new": entry(2, keep=2)}).returncode == 0
-    wait_until(lambda: machine.states().get("shop/old.0") == "stopping", machine.describe)
-    (old[0] / "leave").touch()
-    wait_for_starts(machine, "new.1", "old.0", "new.1")
+    wait_until(lambda: machine.states().get("shop/old.1") == "stopping", machine.describe)
+    (old[1] / "leave").touch()
+    wait_for_starts(machine, "new.1", "old.1", "new.1")
     assert [file.name for file in layer_files(machine)] == ["new.0", "new.1"]
 
 

@@ -12,7 +12,7 @@ def instance(hostname, address):
 def test_replicas_are_numbered_across_nodes_and_keep_their_names_through_an_election():
     backends = {"a": Backend(entries=("web-b",)), "b": Backend(entries=("web-b",), draining={"web-a": 1})}
     service = Service(sandbox="shop", number=1, ports={}, backends=backends)
-    placed = {"a": {"web-b": 2}, "b": {"web-b": 1}}
+    placed = {"a": {"web-b": range(2)}, "b": {"web-b": range(1)}}
     reports = {
         "a": {"shop/web-b.1": instance("second", "10.216.0.3")},
         "b": {"shop/web-b.0": instance("third", "10.216.2.2"), "shop/web-a.0": instance("old", "10.216.2.3")},

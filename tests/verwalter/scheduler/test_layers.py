@@ -16,6 +16,7 @@ class Project:
         self.layers = {}  # (host, image) -> how many
         self.lost = 0
         self.most_running = 0
+        self.instances_seen = {}
         self.image = image
         self.publish("v1", image)
         one_round = self.play.round
@@ -47,6 +48,9 @@ class Project:
                 kept[pool] = max(count, kept.get(pool, 0))
         self.lost += sum(max(0, count - kept.get(key, 0)) for key, count in self.layers.items() if key[1] == self.image)
         self.layers = kept
+        self.instances_seen |= {id(one): one for one in running(self.play).values()}
+        numbers = [(host, name.rpartition(".")[2], one.image) for (host, name), one in running(self.play).items()]
+        assert len(set(numbers)) == len(numbers), "an instance runs beside its successor"
         self.most_running = max(self.most_running, len(running(self.play)))
 
     def hosts(self):
@@ -67,6 +71,7 @@ def moved_project(instances):
             after(project.play, 0.5)
         assert host not in project.hosts()
     project.lost = project.most_running = 0
+    project.instances_seen = {}
     return project
 
 
@@ -79,6 +84,18 @@ def test_a_restart_stops_each_instance_first_and_starts_it_on_its_layer(instance
     assert not before.keys() & running(project.play).keys()
     assert (project.hosts(), project.layers, project.lost) == (hosts, layers, 0)
     assert project.most_running == len(hosts)
+    assert len(project.instances_seen.keys() - map(id, before.values())) == len(hosts)
+
+
+def test_a_restart_that_is_reverted_half_way_leaves_the_other_instances_running():
+    project = Project(9)
+    before = running(project.play)
+    assert answer_to(project.play, role="site", action="restart", daemon="web")["ok"]
+    next(one for one in project.play.rounds(1) if len(running(project.play).keys() - before.keys()) >= 4)
+    untouched = {key: one for key, one in running(project.play).items() if key in before}
+    project.act("revert")
+    assert running(project.play).keys() == before.keys() and project.lost == 0
+    assert untouched and all(running(project.play)[key] is before[key] for key in untouched)
 
 
 @pytest.mark.parametrize("instances", COUNTS)

@@ -20,6 +20,7 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: Literal["Daemon", "Command"] = "Daemon"
     instances: Annotated[int, Range(0, 100_000)] = 1
+    first_index: Annotated[int, Range(0, 100_000)] = 0
     image: str
     config: AbsolutePath
     variables: dict[str, str] = {}
@@ -31,6 +32,10 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
         length = sum(len(name) + len(value) for name, value in self.variables.items())
         if length > VARIABLES_MAX:
             yield ("variables",), f"all variables together have {length} characters; write at most {VARIABLES_MAX}"
+
+    @property
+    def indexes(self) -> range:
+        return range(self.first_index, self.first_index + self.instances)
 
     @property
     def instance_config(self) -> str:

@@ -154,17 +154,17 @@ def _read_entry(sandbox: ConfiguredSandbox, process: str, entry: ProcessEntry) -
     except ConfigError as error:
         configured.errors += (p._replace(text=f"{p.text} (for `{name.entry}`)") for p in error.problems)
         return configured
-    for index in range(1 if is_command else entry.instances):
+    for index in range(1) if is_command else entry.indexes:
         name = InstanceName(sandbox.name, name.process, index)
         instance, findings = resolve_instance(name, entry, limits, configured.container.value, image)
-        if index == 0 or instance is None:
+        if not configured.instances or instance is None:
             for finding in findings:
                 target = configured.warnings if finding.warning else configured.errors
                 if (found := locate_finding(finding, sandbox, configured)) not in target:
                     target.append(found)
         if instance is None:
             break
-        settings = configured.instances[0].sandbox_settings if index else start_time_settings(instance)
+        settings = configured.instances[0].sandbox_settings if configured.instances else start_time_settings(instance)
         configured.instances.append(replace(instance, sandbox_settings=settings))
     return configured
 
@@ -281,7 +281,7 @@ def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
             if entry.entry.kind == "Daemon" and not entry.errors:
                 instances.update({str(instance.name): instance for instance in entry.instances})
             elif entry.entry.kind == "Daemon":
-                for index in range(entry.entry.instances):
+                for index in entry.entry.indexes:
                     name = InstanceName(sandbox.name, entry.name.process, index)
                     reason = str(entry.errors[0])
                     broken[str(name)] = Broken(entry.entry.image, entry.entry.config, reason, entry.entry.layer_pool)

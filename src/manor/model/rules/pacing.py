@@ -12,7 +12,6 @@ from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, su
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.workers import is_worker
-from manor.model.views.compose import is_compose_service
 
 
 class Order(Enum):
@@ -49,23 +48,11 @@ def writable_in_slot(role: RoleRound, slot: str, name: str) -> set[str]:
     return volumes if process is None else volumes - process.read_only_volumes
 
 
-def keeps_layers(role: RoleRound, daemon: str) -> bool:
-    """Return whether what the daemon's instances write outside volumes outlives their containers."""
-    setups = (slot.daemons.get(daemon) for slot in role.state.slots.values())
-    return any(setup is not None and is_compose_service(role.name, daemon, setup) for setup in setups)
-
-
-def is_restarted(role: RoleRound, daemon: str) -> bool:
-    """Return whether an update replaces the daemon's instances with those of the same version."""
-    slots = role.state.slots.values()
-    return len(slots) == 2 and len({slot.version for slot in slots}) == 1 and not role.is_unchanged(daemon)
-
-
 def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
     """Return why the daemon stops before its successor starts, or None if the two overlap."""
     if must_stop_first(role, daemon):
         return PauseCause.ONE_WRITER
-    if keeps_layers(role, daemon) and is_restarted(role, daemon):
+    if role.hands_layers_over(daemon):
         return PauseCause.KEEPS_LAYER
     declared = role.declaration.daemons[daemon].update_order
     if declared is not None:

@@ -18,6 +18,7 @@ from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
 from manor.model.versions import Versions
+from manor.model.views.compose import is_compose_service
 from manor.volumes.pin import VolumePin
 
 # After a crash, an instance counts as available only at the end of a stabilization window, which grows with restarts.
@@ -368,11 +369,33 @@ class RoleRound:
         self.wake(since + min_age)
         return False
 
+    def keeps_layers(self, daemon: str) -> bool:
+        """Return whether what the daemon's instances write outside volumes outlives their containers."""
+        setups = (slot.daemons.get(daemon) for slot in self.state.slots.values())
+        return any(setup is not None and is_compose_service(self.name, daemon, setup) for setup in setups)
+
+    def hands_layers_over(self, daemon: str) -> bool:
+        """Return whether the daemon is being restarted, so that each new instance takes an old one's layer."""
+        slots = self.state.slots.values()
+        is_restart = len(slots) == 2 and len({slot.version for slot in slots}) == 1
+        return is_restart and self.keeps_layers(daemon) and not self.is_unchanged(daemon)
+
+    def first_index(self, daemon: str, slot: str, host: str) -> int:
+        """Return the lowest index of a slot's instances on a node.
+
+        New instances start at 0. So a restart stops the old ones from there too, and each layer keeps its index.
+        """
+        if slot != self.state.slot or not self.hands_layers_over(daemon):
+            return 0
+        replaced = self.state.place.get(daemon, {}).get(other_slot(slot), {}).get(host, 0)
+        return replaced + self.state.vacancies.get(daemon, {}).get(host, 0)
+
     def instance_names(self, daemon: str, slot: str, host: str, count: int) -> list[str]:
         indexes = self.state.ports.get(daemon, {}).get(slot, {}).get(host)
         entry = self.entry(daemon, slot)
         if indexes is None:
-            return [f"{entry}.{number}" for number in range(count)]
+            first = self.first_index(daemon, slot, host)
+            return [f"{entry}.{number}" for number in range(first, first + count)]
         return [f"{entry}-{index}.0" for index in indexes]
 
 

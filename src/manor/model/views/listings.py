@@ -45,7 +45,7 @@ def list_instances(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> list[In
         node = nodes.get(placement.host)
         # Load balancers go on using an unmanaged node, so its last report stands. That of a silent node does not.
         report = node.report if node is not None and node.state in ("alive", "unmanaged") else None
-        for number in range(placement.count):
+        for number in placement.indexes:
             instance = InstanceInfo(
                 name=placement.instance_name(number),
                 role=placement.role,

@@ -63,7 +63,7 @@ def instances_of(data: Mapping[str, Any], round_input: RoundInput) -> Instances:
         role, host, daemon = placement.role, placement.host, placement.daemon
         node = nodes.get(host) or InputNode()
         port = _parse_port(placement.port)
-        for number in range(placement.count):
+        for number in placement.indexes:
             address, is_ready = seen(node, placement.sandbox, f"{placement.process}.{number}")
             endpoint = endpoints[role, daemon].setdefault(
                 (host, port or 0, address or ""),

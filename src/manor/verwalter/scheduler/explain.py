@@ -84,7 +84,7 @@ def explanation(role: str, data: Mapping[str, Any], nodes: Mapping[str, InputNod
         node_reasons = (daemons.get(placement.daemon) or {}).get("nodes", {})
         why = node_reasons.get(f"{placement.host}/{placement.process}", "placed by the scheduler")
         node = nodes.get(placement.host) or InputNode()
-        for name in map(placement.instance_name, range(placement.count)):
+        for name in map(placement.instance_name, placement.indexes):
             instances.append({"name": name, "node": placement.host, "why": why, **_reported(node, name, placement)})
     if daemons:
         shown = {

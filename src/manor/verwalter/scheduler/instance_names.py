@@ -20,23 +20,23 @@ def with_instance_names(
     name: str,
     service: Service,
     previous: Service | None,
-    placed: Mapping[str, Mapping[str, int]],
+    placed: Mapping[str, Mapping[str, range]],
     reports: Mapping[str, Mapping[str, Instance] | None],
 ) -> Service:
     """Return the service with the `names` of its backends. A node that has not reported keeps the previous ones.
 
     Args:
-        placed: the number of instances, by node and entry.
+        placed: the indexes of the instances, by node and entry.
     """
     replicas = Counter[str]()
-    for counts in placed.values():
-        replicas.update(counts)
+    for by_entry in placed.values():
+        replicas.update({entry: len(indexes) for entry, indexes in by_entry.items()})
     has_replicas = max(replicas.values(), default=0) > 1
     numbers = itertools.count(1)
     backends = {}
     for node, backend in sorted(service.backends.items()):
         entries = sorted(placed.get(node, {}).items())
-        numbered = {next(numbers): f"{service.sandbox}/{entry}.{i}" for entry, count in entries for i in range(count)}
+        numbered = {next(numbers): f"{service.sandbox}/{entry}.{i}" for entry, indexes in entries for i in indexes}
         instances = reports.get(node)
         if instances is None:
             names = previous.backends.get(node, Backend()).names if previous else {}

@@ -136,7 +136,7 @@ def service_map(data: Mapping[str, Any], round_input: RoundInput) -> dict[str, A
                 backends=backends,
                 networks=declaration.networks,
                 listens=bool(declaration.networks)
-                and _listens(declaration.sandbox, backends, hosts, previous.get(name)),
+                and _listens(declaration.sandbox, backends, placed.get(name, {}), hosts, previous.get(name)),
                 request_ports=_request_ports(declaration),
                 moved_ports=declaration.moved_ports,
                 expected_ports=declaration.expected_ports,
@@ -320,12 +320,12 @@ def _first_wins(mappings: Iterable[Mapping[str, T]]) -> dict[str, T]:
     return found
 
 
-def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, int]]]:
-    """Count the instances by service, node and entry, without the idle side of a blue-green update."""
-    found: dict[str, dict[str, dict[str, int]]] = defaultdict(lambda: defaultdict(dict))
+def _placed(data: Mapping[str, Any]) -> dict[str, dict[str, dict[str, range]]]:
+    """Return the instances' indexes by service, node and entry, without the idle side of a blue-green update."""
+    found: dict[str, dict[str, dict[str, range]]] = defaultdict(lambda: defaultdict(dict))
     for placement in Schedule(data).placements:
         if placement.count > 0 and not placement.is_hidden:
-            found[f"{placement.role}/{placement.daemon}"][placement.host][placement.process] = placement.count
+            found[f"{placement.role}/{placement.daemon}"][placement.host][placement.process] = placement.indexes
     return found
 
 
@@ -343,7 +343,7 @@ def _living_hosts(data: Mapping[str, Any], round_input: RoundInput) -> dict[str,
 
 def _backends(
     sandbox: str,
-    placed: Mapping[str, Mapping[str, int]],
+    placed: Mapping[str, Mapping[str, range]],
     previous: Mapping[str, lithos.Backend],
     hosts: Mapping[str, _Host],
     now: int,
@@ -369,25 +369,25 @@ def _backends(
 
 
 def _backend(
-    sandbox: str, counts: Mapping[str, int], previous: lithos.Backend, host: _Host, now: int
+    sandbox: str, placed: Mapping[str, range], previous: lithos.Backend, host: _Host, now: int
 ) -> lithos.Backend:
     """Return a service's backend on one node.
 
     A node without a report, as after a leader election, is assumed to be unchanged.
     """
-    names, ready, instances = tuple(counts), 0, host.instances
+    names, ready, instances = tuple(placed), 0, host.instances
     if instances is None:
-        ready = min(previous.ready or previous.standby, sum(counts.values()))
+        ready = min(previous.ready or previous.standby, sum(map(len, placed.values())))
     else:
-        for entry, count in counts.items():
-            for index in range(count):
+        for entry, indexes in placed.items():
+            for index in indexes:
                 ready += instances.get(f"{sandbox}/{entry}.{index}", _NOT_REPORTED).state == "ready"
     if names == previous.entries and ready == previous.ready and not previous.draining and not previous.standby:
         return previous
     draining = {
         entry: since
         for entry, since in (dict.fromkeys(previous.entries, now) | previous.draining).items()
-        if entry not in counts and _may_still_run(f"{sandbox}/{entry}", host, now - since)
+        if entry not in placed and _may_still_run(f"{sandbox}/{entry}", host, now - since)
     }
     return lithos.Backend(entries=names, ready=min(ready, lithos.READY_MAX), draining=draining)
 
@@ -402,14 +402,14 @@ def _may_still_run(entry: str, host: _Host, removed_ms: int) -> bool:
 
 
 def _with_addresses(
-    backend: lithos.Backend, sandbox: str, counts: Mapping[str, int], previous: lithos.Backend | None, host: _Host
+    backend: lithos.Backend, sandbox: str, placed: Mapping[str, range], previous: lithos.Backend | None, host: _Host
 ) -> lithos.Backend:
     """Add the instances' addresses on the overlay network; the previous ones if the node has not reported."""
     if host.instances is None:
         known = previous or _NO_BACKEND
         ready, draining, starting = known.ready_addresses, known.draining_addresses, known.starting_addresses
     else:
-        current = [f"{sandbox}/{entry}.{index}" for entry, count in counts.items() for index in range(count)]
+        current = [f"{sandbox}/{entry}.{index}" for entry, indexes in placed.items() for index in indexes]
         entries = {f"{sandbox}/{entry}" for entry in backend.draining}
         removed = [name for name in host.instances if name.rpartition(".")[0] in entries] if entries else []
         ready = _addresses(host.instances, current, ("ready",))
@@ -421,7 +421,11 @@ def _with_addresses(
 
 
 def _listens(
-    sandbox: str, backends: Mapping[str, lithos.Backend], hosts: Mapping[str, _Host], previous: lithos.Service | None
+    sandbox: str,
+    backends: Mapping[str, lithos.Backend],
+    placed: Mapping[str, Mapping[str, range]],
+    hosts: Mapping[str, _Host],
+    previous: lithos.Service | None,
 ) -> bool:
     """Return whether an instance has a listening port. The first of each entry stands for all."""
     for name, backend in backends.items():
@@ -429,8 +433,9 @@ def _listens(
             if previous is not None and previous.listens:
                 return True
             continue
-        entries = (*backend.entries, *backend.draining)
-        if any(instances.get(f"{sandbox}/{entry}.0", _NOT_REPORTED).listening for entry in entries):
+        starts = {entry: indexes.start for entry, indexes in placed.get(name, {}).items()}
+        firsts = (f"{sandbox}/{entry}.{starts.get(entry, 0)}" for entry in (*backend.entries, *backend.draining))
+        if any(instances.get(first, _NOT_REPORTED).listening for first in firsts):
             return True
     return False
 

@@ -317,7 +317,7 @@ class ClusterSimulation:
         for placement in Schedule(data).placements:
             key = f"{placement.role}/{placement.daemon}"
             wanted[key] = wanted.get(key, 0) + placement.count
-            for number in range(placement.count):
+            for number in placement.indexes:
                 scheduled[placement.host][placement.instance_name(number)] = str(placement.image)
         for host, machine in self.machines.items():
             if machine.off_since is not None:
@@ -344,7 +344,7 @@ class ClusterSimulation:
         counts: dict[str, int] = {}
         for placement in Schedule(self.schedule).placements:
             key = f"{placement.role}/{placement.daemon}"
-            names = [placement.instance_name(number) for number in range(placement.count)]
+            names = [placement.instance_name(number) for number in placement.indexes]
             instances = self.machines[placement.host].instances
             counts[key] = counts.get(key, 0) + sum(
                 instance in instances and instances[instance].ready_at <= self.now for instance in names

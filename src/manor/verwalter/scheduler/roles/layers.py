@@ -12,7 +12,6 @@ from collections.abc import Mapping
 
 import msgspec
 
-from manor.model.rules.pacing import is_restarted, keeps_layers
 from manor.model.rules.role import RoleRound
 from manor.model.schedule_parts import CommandEntry, DaemonEntry
 from manor.verwalter.scheduler.roles.placement import Counts, Layers
@@ -23,14 +22,15 @@ class LayerEntries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     kept_layers: dict[str, int] = {}
     stopped_daemons: dict[str, CommandEntry] = {}  # the entries that have layers there, but no instances
+    first_indexes: dict[str, int] = {}  # where an entry's instances do not start at 0
 
 
 def find_layers(role: RoleRound, daemon: str) -> Layers:
     """Return the layers of a daemon's serving version: one for each instance and each vacancy."""
-    if not keeps_layers(role, daemon):
+    if not role.keeps_layers(daemon):
         return Layers()
     # Without an update, the placement may still be under the name of a slot that was replaced at once.
-    is_changing = role.state.update is not None and not is_restarted(role, daemon)
+    is_changing = role.state.update is not None and not role.hands_layers_over(daemon)
     slots = (role.state.slot,) if is_changing else ("a", "b")
     return Layers(slots, _count_placed(role, daemon, slots) + Counter(role.state.vacancies.get(daemon, {})))
 
@@ -54,14 +54,16 @@ def list_layer_entries(
 ) -> LayerEntries:
     """Return what a node keeps, given its entries and the counts of `find_layers` for each daemon that keeps any."""
     kept = {name: entry.instances for name, entry in daemons.items() if entry.daemon in layers}
-    stopped = {}
+    stopped, first_indexes = {}, {}
     for daemon, setup in role.state.slots[role.state.slot].daemons.items():
         if host in layers.get(daemon, ()):
             name = role.entry(daemon, role.state.slot)
             kept[name] = layers[daemon][host]
             if name not in daemons:
                 stopped[name] = CommandEntry(setup.image, setup.config, setup.variables)
-    return LayerEntries(kept_layers=kept, stopped_daemons=stopped)
+            elif first := role.first_index(daemon, role.state.slot, host):
+                first_indexes[name] = first
+    return LayerEntries(kept_layers=kept, stopped_daemons=stopped, first_indexes=first_indexes)
 
 
 def _count_placed(role: RoleRound, daemon: str, slots: tuple[str, ...]) -> Counter[str]:

@@ -135,7 +135,7 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         part["update"] = msgspec.to_builtins(_update(role))
     elif role.waits_for:
         part["waits_for"] = role.waits_for
-    layers = {name: find_layers(role, name).counts for name in declaration.daemons if pacing.keeps_layers(role, name)}
+    layers = {name: find_layers(role, name).counts for name in declaration.daemons if role.keeps_layers(name)}
     nodes = {
         host: _on_node(role, host, newest, layers) | ({"template": templates[host]} if host in templates else {})
         for host in state.hosts
