@@ -70,6 +70,7 @@ def test_the_volumes_of_images_and_dockerfiles_are_announced(cluster):
     assert f"pulled: /data is kept in the volume `{image_volume_name('pulled', '/data')}`" in text
     for path in ("/data", "/home/app/files", "/two words", "/cache"):
         assert f"hazard: compose.yaml:6:3: built: volume `{path}` is anonymous" in text
+        assert f"add `{image_volume_name('built', path)}:{path}` to `volumes`" in text
     assert len(cluster.said) == 5
 
 

@@ -16,6 +16,7 @@ from manor.deployment.release import BuiltRelease, BuiltService
 from manor.findings import Finding, Severity
 from manor.lithos.formats.container import ContainerConfig, DataVolume
 from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.vagga.steps.image_config import image_volume_name
 
 ExpectedVolumes = Mapping[str, Mapping[str, DataVolume]]  # service -> mount point -> volume
 
@@ -95,7 +96,7 @@ def _anonymous_volume(project: Project, name: str, path: str, when: str) -> Find
         Severity.HAZARD,
         f"{name}: volume `{path}` is anonymous: its data is lost {when}",
         project.at("services", name),
-        f"to keep it, add `{name}-data:{path}` to `volumes`, and declare that volume;"
+        f"to keep it, add `{image_volume_name(name, path)}:{path}` to `volumes`, and declare that volume;"
         f" if it holds no data, add `x-manor: {{ {KEEP_IMAGE_VOLUMES}: false }}`",
     )
 
