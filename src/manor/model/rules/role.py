@@ -15,10 +15,10 @@ from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import Instance
 from manor.model.responses import Phase
 from manor.model.role_state import RoleState, Setup, Slot
+from manor.model.rules.compose_names import is_compose_service
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
 from manor.model.versions import Versions
-from manor.model.views.compose import is_compose_service
 from manor.volumes.pin import VolumePin
 
 # After a crash, an instance counts as available only at the end of a stabilization window, which grows with restarts.

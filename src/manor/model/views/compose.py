@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from manor.model.release import ImageSource, ReleaseSpec
-from manor.model.role_state import Setup
+from manor.model.rules.compose_names import is_compose_service
 from manor.model.schedule_parts import Schedule
 
-SERVICE_CONFIG: Final = "/config/service.yaml"  # in the image of every Compose service
 SOURCE_KEY: Final = "source"  # of a daemon or command in a release
 _COMPOSE_KEYS: Final = {  # by a daemon's or command's option, where the names differ
     "after": "depends_on",
@@ -41,11 +40,6 @@ def _has_generated_names(schedule: Schedule, role: str) -> bool:
         for slot in schedule.partial_state_of(role).slots.values()
         for name, setup in (*slot.daemons.items(), *slot.commands.items())
     )
-
-
-def is_compose_service(role: str, name: str, setup: Setup) -> bool:
-    """Return whether a daemon or command has the names that the Compose compiler gives it. It needs no release."""
-    return setup.config == SERVICE_CONFIG and setup.image.startswith(f"{role}-{name}.")
 
 
 def image_sources(release: ReleaseSpec) -> dict[str, ImageSource]:
