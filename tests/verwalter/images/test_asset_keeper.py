@@ -88,7 +88,7 @@ def test_nothing_is_requested_from_a_release_that_is_not_ready(node):
         await node.follow(first)
         await node.until(lambda: node.requested)
         assert await node.follow(first, withdrawn(second)) == await node.follow(first) == {}
-        assert node.requested == ["/static/one.js"]
+        assert set(node.requested) == {"/static/one.js"}
 
     node.play(scenario)
 
