@@ -5,6 +5,7 @@ import gzip
 import http.client
 import http.server
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -145,6 +146,26 @@ def test_an_asset_comes_from_the_release_that_has_it_while_two_run(site, host, p
     assert [site.send(f"/static/{name}/new.js")[0] for name in ("admin", "office")] == [401, 403]
     assert not site.requests
     assert site.send("/static/admin/new.js", **LOGIN)[1] == b"new /static/admin/new.js"
+
+
+def test_the_releases_own_responses_decide_while_two_run(site):
+    """A reused connection to the service's IP can still reach an instance that its release's IP has lost."""
+    site.start(NEW_IP, "new")
+    site.files.mark_overlaps(["shop/web"])
+    site.keep("static/old.js")
+    assert site.send("/static/old.js")[:2] == (200, SCRIPT)
+    assert site.send("/static/gone.js")[:2] == (404, b"old /static/gone.js")
+
+
+def test_an_asset_waits_for_a_release_that_only_other_nodes_reach_yet(site):
+    site.start(NEW_IP, "old")
+    site.files.mark_overlaps(["shop/web"])
+    site.requests.clear()
+    with ThreadPoolExecutor(1) as pool:
+        response = pool.submit(site.send, "/static/new.js")
+        wait_until(lambda: site.requests)
+        site.start(OLD_IP, "new")
+        assert response.result()[:2] == (200, b"new /static/new.js")
 
 
 def test_a_route_protects_its_assets_and_no_project_reads_those_of_another(site):

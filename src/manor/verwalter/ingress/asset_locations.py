@@ -4,6 +4,7 @@ nginx can repeat a request after a 404, but not after the 200 with which a singl
 a subrequest of `auth_request` probes the service, and `try_files` jumps to the location that its response selects.
 
     @asset    two releases run: @first_probe, @second_probe, then @first or @second if only that release has the file
+    @late     one release lacks the file and the other refuses connections: @kept, or both probes again after a wait
     @one      the store has the file: @probe, then @kept if the service lacks it
     @service  any other request
 """
@@ -33,7 +34,9 @@ _KEPT_HEADERS: Final = {"Cache-Control": "max-age=300", "X-Content-Type-Options"
 PROBE_HEADERS: Final = dict.fromkeys(("If-Modified-Since", "If-None-Match", "If-Range", "Range"), '""')
 # `auth_request` would refuse the visitor after a 401 or 403. It turns any status but these and 2xx into 500.
 _END_PROBE: Final = "proxy_intercept_errors on; error_page 301 302 303 307 308 401 403 404 502 503 504 = @probed;"
-PROBED: Final = "location @probed { return 204; }"
+# The node of a new instance sends it requests a moment before the other nodes have learnt that it is ready.
+_WAIT_FOR_RELEASE: Final = "auth_request /.manor-wait; auth_delay 2s; set $has_waited 1;"
+SHARED_LOCATIONS: Final = "location @probed { return 204; } location = /.manor-wait { internal; return 401; }"
 
 
 class AssetRoute(NamedTuple):
@@ -57,9 +60,10 @@ def asset_variables() -> Iterator[str]:
     for name in (*_SIDES, "service"):
         yield f'map "" ${name}_probe {{ default ""; }}'
         cases = r'"~*(^| )(404 |200 text/html)" lacks; "~(^| )50[24] " silent; default has;'
-        yield f"map ${name}_probe ${name}_result {{ {cases} }}"
-    only = '"~^has (?!has)" first; "~^(?!has).* has" second; default one;'
-    yield f'map "$first_result $second_result" $after_releases {{ {only} }}'
+        yield f"map ${name}_probe ${name}_result {{ volatile; {cases} }}"
+    only = '"~^has (?!has)" first; "~^(?!has).* has" second; "lacks lacks" kept; ~lacks late; default one;'
+    yield f'map "$first_result $second_result" $after_releases {{ volatile; {only} }}'
+    yield 'map "" $has_waited { default ""; }'
     yield "map $service_result $after_service { lacks kept; default service; }"
 
 
@@ -85,7 +89,7 @@ def asset_locations(route: AssetRoute, files: RequestFiles) -> Iterator[str]:
         yield location(name, route.log, route.shared, QUIET, ask, go_on)
         yield f"location = {path} {{ internal; {route.shared} {_END_PROBE} {to_subject} }}"
 
-    one = f"@one{route.number}"
+    one, store, path = f"@one{route.number}", files.assets / route.service, _path_of(route.options)
     if route.to_releases:
         overlap = jump_if(f'-f "{files.overlap_of(route.service)}"', 418, f"@first_probe{route.number}")
         yield location("asset", overlap, f"error_page 419 = {one}; return 419;")
@@ -94,7 +98,13 @@ def asset_locations(route: AssetRoute, files: RequestFiles) -> Iterator[str]:
         for side, to_release in zip(_SIDES, route.to_releases, strict=True):
             gzip = GZIP if route.options.compress else ""
             yield location(side, route.shared, gzip, f"error_page 502 504 = {one};", to_release)
-    store, path = files.assets / route.service, _path_of(route.options)
+        yield location(
+            "late",
+            route.log,
+            jump_if(f'-f "{store}{path}"', 418, f"@kept{route.number}"),
+            jump_if("$has_waited", 419, f"@service{route.number}"),
+            f"{_WAIT_FOR_RELEASE} error_page 401 = @first_probe{route.number};",
+        )
     is_kept = jump_if(f'-f "{store}{path}"', 418, f"@probe{route.number}")
     yield location("one", is_kept, f"error_page 419 = @service{route.number}; return 419;")
     yield from probe("probe", "service", route.probe_of_service, "${after_service}")

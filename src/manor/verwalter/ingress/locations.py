@@ -95,7 +95,7 @@ def domain_locations(
         blocks.append(_unavailable(f"@refused{index}", 502, log))
         blocks.append(_unavailable(f"@silent{index}", 504, log))
     if any(route.service in plan.asset_paths for route in routes):
-        blocks.append(assets.PROBED)
+        blocks.append(assets.SHARED_LOCATIONS)
     if all(route.options and route.options.shown_path for route in routes):
         blocks.append(f"location / {{ {upstreams.log(routes[0].service)} return 404; }}")
     return "\n".join(blocks)
