@@ -18,12 +18,12 @@ from manor.backup.continuous.forks import note_fork
 from manor.backup.continuous.later_files import bring_to_moment
 from manor.backup.continuous.model import Fork
 from manor.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
+from manor.backup.continuous.replication_slots import drop_slots
 from manor.backup.continuous.unlogged_files import install_settings
 from manor.backup.drill_lock import end_drills, without_drill
 from manor.backup.journal import logging_errors
 from manor.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.backup.node import Node, now_ms
-from manor.backup.replication_slots import drop_slots
 from manor.backup.sparse_files import download, plan_download
 from manor.backup.staged_server import prepare_database
 from manor.backup.timelines import DataDirectory

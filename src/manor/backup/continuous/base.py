@@ -18,13 +18,13 @@ from manor.backup import take
 from manor.backup.continuous import wal_files
 from manor.backup.continuous.jobs import Job, Outcome
 from manor.backup.continuous.model import BASE, Base, Stream
+from manor.backup.continuous.replication_slots import leave_out_slots
 from manor.backup.continuous.repository import BASE_TAG
 from manor.backup.continuous.spool import Spool
 from manor.backup.drill_lock import find_request
 from manor.backup.model import BackupFailed, Capture, Target, has_passed
 from manor.backup.node import Node, now_ms
 from manor.backup.pending_swap import is_being_replaced
-from manor.backup.replication_slots import leave_out_slots
 
 NEW_BASE_FILE: Final = "new-base"  # in a volume's private directory: `manor backup now` asks for one
 _BASE_EVERY_MS: Final = 86_400_000
