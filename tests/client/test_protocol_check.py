@@ -5,6 +5,8 @@ import pytest
 
 from manor.cli import protocol_rules
 from manor.cli.runner import FAILED
+from manor.client.connection import Connection
+from manor.http import client
 from manor.model.protocol import PROTOCOL
 from manor.model.protocol_1 import REPORT_FIELDS
 from manor.model.responses import NodeInfo
@@ -50,6 +52,24 @@ def test_a_command_that_only_reads_warns_once(cluster, words):
     give_protocol(cluster, LEADER, PROTOCOL - 1)
     assert cluster.manor(words) == status
     assert cluster.output.count(f"warning: {OLDER}") == 1
+
+
+def test_the_check_costs_a_deployment_no_round_trip(cluster, monkeypatch):
+    trips = []
+    open_tunnel = client.tunnel
+    monkeypatch.setattr(client, "tunnel", lambda *arguments: trips.append(1) or open_tunnel(*arguments))
+
+    def count_trips():
+        trips.clear()
+        assert cluster.manor("deploy --no-build --no-follow") == 0, cluster.output
+        cluster.advance(60)
+        cluster.build()
+        return len(trips)
+
+    count_trips()
+    checked = count_trips()
+    monkeypatch.setattr(Connection, "check_protocol", lambda _: None)
+    assert checked == count_trips()
 
 
 def test_a_dead_node_does_not_count(cluster):

@@ -129,6 +129,12 @@ def add_machines(cluster):
     cluster.members = {host.name for host in cluster.saved.file.hosts}
     cluster.holds_services = True
 
+    def report_boot(document):
+        for node in document["nodes"].values():
+            node["report"]["boot_id"] = str(cluster.boots)
+
+    edit_input(cluster.play, report_boot)
+
     def boot(node):
         cluster.boots += 1
         cluster.powered_off.discard(node)

@@ -16,5 +16,5 @@ def test_they_are_stale_only_while_no_conversion_may_need_them(stage):
     schedule = Schedule({"state": {"_cluster": {"volumes": {"shop/data": pin}}}})
     report = SimpleNamespace(sandboxes={}, backups=None, storage=StorageReport(on_disk=["shop/data", "shop/deleted"]))
     nodes = dict.fromkeys("ab", SimpleNamespace(state="alive", report=report))
-    (volume,) = volumes.take_inventory(Schedule(schedule), nodes).volumes.values()
+    (volume,) = volumes.take_inventory(schedule, nodes).volumes.values()
     assert volume.copies == (["a", "b"] if stage == Stage.LIVE else [])
