@@ -236,7 +236,7 @@ def test_only_what_changed_is_replaced_from_any_checkout(user, tmp_path):
     assert manor("run", "--rm", "extra", "busybox", "wget", "-qO-", "http://web/") == "second"  # not deployed any more
     assert manor("run", "db", "busybox", "cat", "starts") == PASSWORD
     assert manor("stop", "web") == "wiki/web: stopped\n"
-    assert "warning: web was stopped" in manor("deploy")
+    assert any("web was stopped" in line for line in user.warnings(project, "deploy"))
     assert manor("start") == "wiki/web: 1 of 1 ready\n"
     assert [one["result"] for one in json.loads(manor("releases", "--json"))] == ["current", "replaced"]
 

@@ -83,11 +83,12 @@ class StorageBed:
         return self.manor("storage", "enable", f"--file={size}", "--small-caches", "--yes", *options)
 
     def deploy(self, options=SMALL, status=0):
-        """`options` is the `x-manor` of every volume."""
+        """Return the output and the warnings. `options` is the `x-manor` of every volume."""
         services = {"app": _APP | {"volumes": ["files:/data"]}} | self.databases
         volumes = {name: {"x-manor": options} for name in ("files", *self.databases)}
         (self.project / "compose.yaml").write_text(json.dumps({"services": services, "volumes": volumes}, indent=1))
-        return self.manor("deploy", status=status)
+        done = self.user.complete(self.project, "deploy", status=status)
+        return done.stdout + done.stderr
 
     # Observations.
 

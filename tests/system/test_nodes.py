@@ -236,7 +236,7 @@ def replace(operator):
     wait_until(
         lambda: all(map(is_seen_down, cantals)), "node1 is down for both", within_s=WITHIN_S, tolerate=NODE_ERRORS
     )
-    assert "node1 is down and is left out" in operator.manor("setup", status=1).stdout
+    assert "node1 is down and is left out" in operator.manor("setup", status=1).stderr
     setup, _ = operator.follow("Replacing a dead node")
     assert "node1 is down and is left out" in setup
     operator.wait_for_nodes(node2="alive", node3="alive", node4="alive")

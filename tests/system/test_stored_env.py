@@ -110,7 +110,7 @@ def test_the_cluster_keeps_a_projects_variables(tmp_path):
 
         assert "unknown or expired token" in clone.run(f"MANOR_TOKEN=ci.wrong manor deploy {login}", status=5).stderr
         clone.run("sed -i /x-manor/d compose.yaml")
-        assert "runs with the cluster's variables" in clone.run(f"manor deploy --strict {login}", status=1).stdout
+        assert "runs with the cluster's variables" in clone.run(f"manor deploy {login}", status=1).stderr
 
         # Only who may deploy the project reads them.
         clone.run(f"manor env -p blog {login}", status=5)
