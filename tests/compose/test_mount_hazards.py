@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from manor.lithos.formats.container import Persistent
+from manor.lithos.formats.container import ImagePath, Persistent
 from manor.model.allowances import Allowances
 from tests.compose.test_compiler import Compiled, directory  # noqa: F401 (a fixture)
 
@@ -75,6 +75,14 @@ def test_a_build_context_that_is_declared_as_files_keeps_what_the_service_writes
     compiled = compile_service(directory, "volumes: [.:/app]", top="x-manor: {files: [.]}")
     config = compiled.config("web")
     assert config.shipped_volumes == (config.volumes["/app"].name,) and compiled.warnings == ""
+
+
+def test_a_read_only_build_context_is_read_only_and_has_the_mount_points_inside_it(directory):
+    options = "volumes: ['.:/app:ro', named:/app/media, /app/cache, './Dockerfile:/app/a:ro', named:/other]"
+    compiled = compile_service(directory, options)
+    assert compiled.config("web").volumes["/app"] == ImagePath(path="/app")
+    file, *directories = compiled.containers["shop-web"].setup[2:-2]
+    assert (file.files, [step.path for step in directories]) == ({"/app/a": ""}, ["/app/cache", "/app/media"])
 
 
 def test_the_allowance_that_a_hazard_names_mounts_the_nodes_directory(directory):

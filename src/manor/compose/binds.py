@@ -92,6 +92,8 @@ class Binds:
             service.error(key, f"nodes have no Docker socket; {remedy}")
         elif self._sources.is_left_out(service.spec, mount):
             self._explain_left_out(key, mount)
+            if mount.read_only:
+                yield mount.target, Tagged("ImagePath", posixpath.normpath(mount.target))
         elif mount.source in TIME_ZONE_FILES:
             if not service.spec.variables.get("TZ"):
                 cause = "a service does not get its node's time zone, so that of the image would apply"
@@ -138,7 +140,7 @@ class Binds:
         service = self._service
         cause = "this mount is left out, because the image has the source"
         if mount.read_only:
-            service.warn(key, f"{cause}; `manor up` applies it")
+            service.warn(key, f"the image has the source, so its own {mount.target} is mounted read-only instead")
             return
         setting = setting_for_path(FILES, os.path.relpath(mount.source, service.project.directory))
         service.hazard(

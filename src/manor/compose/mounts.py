@@ -101,6 +101,7 @@ class Mounts:
             self._add(text.partition(":")[0], _tmpfs(*tmpfs_options(service, index), _tmpfs_owner(service, index)))
         for key, target, use, declared in file_uses(service):
             self._add(target, self._file(key, self._as_private_as_its_file(use, declared), declared))
+        self.steps += self._mount_points_in_source()
 
     @property
     def needs_stable_hostname(self) -> bool:
@@ -166,6 +167,16 @@ class Mounts:
         if service.is_command or "autoscale" in service.extension or not 1 <= replicas <= REPLICAS_MAX:
             return VolumePolicy()
         return VolumePolicy(service.name, replicas=replicas)
+
+    def _mount_points_in_source(self) -> Iterator[Tagged]:
+        """Yield the steps that add mount points to a directory of the image that is mounted read-only over itself."""
+        sources = [Path(target) for target, volume in self.volumes.items() if volume == Tagged("ImagePath", target)]
+        binds = (mount for mount in self._service.spec.volumes if mount.type == "bind")
+        files = {posixpath.normpath(mount.target) for mount in binds if os.path.isfile(mount.source)}
+        for target in sorted({*self.volumes, *self._anonymous}):
+            if any(source in Path(target).parents for source in sources):
+                is_file = target in files or (target in self.volumes and self.volumes[target].tag == "SecretFile")
+                yield Tagged("Text", {target: ""}) if is_file else Tagged("EnsureDir", target)
 
     def _add(self, target: str, volume: Tagged | None) -> None:
         if volume is not None:
