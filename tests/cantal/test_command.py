@@ -158,7 +158,9 @@ def test_who_has_no_token_is_told_so(tmp_path: Path) -> None:
         with running(agent):
             asked = [*entered, CANTAL, "query", "--url", "http://10.99.0.1:22682", "1"]
             assert subprocess.run(asked, env={"HOME": str(tmp_path)}, check=False).returncode == 5
-            subprocess.run([*asked, "--token-file", str(tmp_path / "token")], check=True)
+            token_file = ["--token-file", str(tmp_path / "token")]
+            assert "only over TLS" in subprocess.run([*asked, *token_file], capture_output=True, text=True).stderr
+            subprocess.run([*entered, CANTAL, "query", "--url", "http://127.0.0.1:22682", "1", *token_file], check=True)
 
 
 def test_a_cluster_is_reached_by_its_name(agents: list[Agent], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -37,7 +37,7 @@ class Handler(BaseHTTPRequestHandler):
         if self.server.is_silent:
             return
         document = {"node": self.server.server_port, "cookie": self.headers["Cookie"]}
-        if self.path == "/v1/nodes":
+        if urlsplit(self.path).path == "/v1/nodes":
             document = {"node1": {}}
         elif self.path.startswith("/v1/logs/"):
             line = {"at": 1, "instance": "shop/web.0", "text": str(self.server.server_port)}

@@ -169,7 +169,7 @@ def test_a_dotenv_that_would_be_copied_into_the_image_is_reported(directory):
 
 
 def test_what_the_sandbox_finds_is_reported_in_terms_of_the_compose_file(directory):
-    text = "services:\n  db:\n    image: x\n    mem_limit: 8g\n    scale: 2\n"
+    text = "services:\n  db:\n    image: x\n    mem_limit: 8g\n    x-manor: {autoscale: 1-3}\n"
     compiled = Compiled(directory, text + "    volumes: [{type: volume, target: /data, volume: {nocopy: true}}]\n")
     sandbox = SandboxConfig(own_ids=True, volumes_dir="/volumes", memory_limit=2**30)
     name, entry = InstanceName.parse("shop/db.0"), ProcessEntry(image="x", config="/c")

@@ -26,6 +26,7 @@ def test_no_text_is_taken_for_markup_while_a_terminal_shows_progress():
     program = """if True:
         import sys
         from manor.delivery.progress import TerminalDisplay
+        sys.stderr.isatty = lambda: True
         display = TerminalDisplay()
         display.say("fe80::b:1 [/data]")
         print("Continue? [y/N]", end=" ", file=sys.stderr, flush=True)

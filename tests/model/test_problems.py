@@ -229,7 +229,7 @@ def test_a_full_disk_names_the_largest_writable_layers_on_it():
     world.look()
     (problem,) = world.problems
     assert problem.message.endswith("outside volumes, shop/stopped.0 has 5,120.0 MiB, shop/web.1 has 300.0 MiB")
-    assert "`manor scale shop/stopped=0`" in problem.remedy
+    assert "`manor scale stopped=0 -p shop`" in problem.remedy
 
 
 def test_a_booting_node_is_a_problem_at_once_only_without_a_leader():

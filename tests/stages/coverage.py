@@ -4,7 +4,7 @@ from tests.stages.inputs import is_product
 from tests.stages.table import is_below
 
 _DEPLOYMENTS = "compose docs/test_getting_started.py sequences/test_sequences.py system/test_services.py"
-_UPGRADES = "system/test_upgrade.py system/test_upgrade_compose.py"
+_UPGRADES = "system/test_upgrade.py system/test_upgrade_compose.py system/test_upgrade_traffic.py"
 _NODES = "cli system/test_nodes.py system/test_administrators.py system/test_servers.py system/test_public_network.py"
 _DEMO_NODES = "system/test_demo.py system/test_nodes.py"
 _DATA = "backup cli restores sequences storage system/test_nodes.py volume_operations"
@@ -30,7 +30,7 @@ PACKAGES = {
     "storage": "machines/test_storage.py",
     "transfer": _DATA,
     "vagga": "builder compose docs",
-    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos docs model {_DEMO_NODES} web",
+    "verwalter": f"{_DEPLOYMENTS} {_UPGRADES} chaos compatibility docs model {_DEMO_NODES} web",
     "volume_operations": _DATA,
     "volumes": _DATA,
 }

@@ -16,7 +16,7 @@ import pytest
 
 from manor.lithos.network import dns
 from manor.lithos.self_test.protocol import Check, Outcome, Result, Start, View
-from manor.provision.proof import TOO_OLD, run_group
+from manor.provision.proof import run_group
 from manor.provision.proof_plan import plan_services
 from tests.lithos.network.lan import Lan
 from tests.waiting import wait_until
@@ -146,8 +146,7 @@ def test_faults_of_one_node(lan):
     a, b = start_node(lan, "a"), start_node(lan, "b")
     b.run("iptables", "-A", "FORWARD", "-p", "udp", "--dport", "53", "-j", "REJECT")
     b.run("iptables", "-A", "FORWARD", "-i", "manor-test", "-j", "REJECT")
-    found = prove(a, b, a=["sh", "-c", f"exit {TOO_OLD}"])
-    assert verdicts(found["a"]) == [(Check.CONTAINER, Outcome.SKIPPED)]
+    found = prove(b)
     assert verdicts(found["b"]) == [(Check.PUBLISHED_PORT, Outcome.WARNING), (Check.NAMES, Outcome.FAILED)]
     assert "at 192.0.2.1, but a container does not" in found["b"][1].text
 

@@ -227,10 +227,11 @@ def _resources(snapshot: HealthSnapshot) -> Iterator[Problem]:
         if query == "disk" and (layers := _largest_layers(snapshot, worst)):
             listed = ", ".join(f"{name_instance(name)} has {format_size(size)}" for size, name in layers)
             message += f"; in files outside volumes, {listed}"
-            service = service_of_instance(layers[0][1])
+            project, _, service = service_of_instance(layers[0][1]).partition("/")
             remedy = (
-                f"Delete those files with `manor exec {service} rm FILE`, or enlarge the disk. "
-                f"`manor scale {service}=0` discards all of them, and `manor start {service}` starts it again."
+                f"Delete those files with `manor exec -p {project} {service} rm FILE`, or enlarge the disk. "
+                f"`manor scale {service}=0 -p {project}` discards all of them, "
+                f"and `manor start {service} -p {project}` starts it again."
             )
         yield snapshot.problem(
             kind,
