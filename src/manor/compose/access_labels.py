@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from manor.compose.parser.model import Data
+from manor.compose.parser.resolve import lookup
 from manor.compose.service import KeyPath, Service
-from manor.compose.traefik.labels import all_labels
 
 # These match the start of `NAME=VALUE`. `traefik/restrictions.py` judges Traefik's HTTP routers.
 _RESTRICTING_LABELS: Final = (
@@ -38,6 +38,16 @@ def _find_restrictions(service: Service) -> Iterator[tuple[KeyPath, str]]:
     is_behind_nginx_proxy = variables.keys() & {"VIRTUAL_HOST", "VIRTUAL_HOST_MULTIPORTS"}
     if is_behind_nginx_proxy and variables.get("NETWORK_ACCESS") == "internal":
         yield ("environment", "NETWORK_ACCESS"), "NETWORK_ACCESS"
+
+
+def all_labels(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:
+    """Return the labels that a proxy would see by name, with their key paths and values. Later places win."""
+    places = (("build", "labels"), ("labels",), ("deploy", "labels"))
+    return {
+        key: ((*place, key), value or "")
+        for place in places
+        for key, value in (lookup(service, ".".join(place)) or {}).items()
+    }
 
 
 def is_protected_by_routes(service: Data) -> bool:

@@ -2,18 +2,8 @@
 
 from __future__ import annotations
 
+from manor.compose.access_labels import all_labels
 from manor.compose.parser.model import Data, Project
-from manor.compose.parser.resolve import lookup
-
-
-def all_labels(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:
-    """Return the labels that a proxy would see by name, with their key paths and values. Later places win."""
-    places = (("build", "labels"), ("labels",), ("deploy", "labels"))
-    return {
-        key: ((*place, key), value or "")
-        for place in places
-        for key, value in (lookup(service, ".".join(place)) or {}).items()
-    }
 
 
 def labels_of(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:

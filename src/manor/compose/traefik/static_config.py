@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import yaml
 
+from manor.compose.access_labels import all_labels
 from manor.compose.parser.model import Data, Project
 from manor.compose.spec import ServiceSpec
-from manor.compose.traefik.labels import all_labels
 from manor.compose.traefik.middlewares import is_true
 from manor.compose.traefik.rules import Untranslatable
 
