@@ -549,7 +549,7 @@ def _awaits_storage(envelope: Envelope) -> bool:
     schedule = decode_schedule(envelope)
     has_runs = any(found_at(state, "runs") for state in (envelope.data.get("state") or {}).values())
     has_choices = any(pin.state is State.CHOSEN for pin in schedule.pins_or_empty.values())
-    return has_runs or has_choices or bool(found_at(schedule, "state", "_cluster", "volume_operations"))
+    return has_runs or has_choices or bool(found_at(envelope.data, "state", "_cluster", "volume_operations"))
 
 
 def _metrics_pause_s(interval_s: float, took_s: float) -> float:
