@@ -9,6 +9,10 @@ from pathlib import Path
 
 from tests.compose.reference.debian_image import debian_archive
 from tests.compose.reference.listings import LISTINGS, collect_listings, copy_debian_project, fold, output_on_terminal
+from tests.compose.reference.mounts.cases import CASES
+from tests.compose.reference.mounts.checkout import IMAGE_VOLUMES, image_layer
+from tests.compose.reference.mounts.events import Run
+from tests.compose.reference.mounts.recording import write_recording
 from tests.compose.reference.scenario import RECORDING, copy_project, observe
 from tests.demo.docker import docker_node, run
 
@@ -45,6 +49,36 @@ class Docker:
         return output_on_terminal([*self.cluster.ssh, "-t", self.cluster.names[0], script])
 
 
+class DockerWithCheckouts:
+    """The checkouts are on the node, where the services write into them."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.directory = cluster.spec(cluster.names[0]).disk / "root/app"
+        for name, volumes in IMAGE_VOLUMES.items():
+            changes = shlex.join(f"--change=VOLUME {path}" for path in volumes)
+            run(cluster, f"docker import {changes} - oci:{name}", image_layer())
+
+    def deploy(self, checkout, event, undo):
+        checkout.commit()
+        # What a service writes into its build context would give it a new image, so only an edit is built.
+        build = "--build" if any(undo.values()) else ""
+        run(self.cluster, f"cd {checkout.name} && docker compose up --detach {build}")
+
+    def restart(self, checkout):
+        run(self.cluster, f"cd {checkout.name} && docker compose restart")
+
+
+def record_mounts():
+    with docker_node() as cluster:
+        docker = DockerWithCheckouts(cluster)
+        table = Run(docker, docker.directory, CASES)
+        observations = list(table.observe())
+        assert not table.failures, "\n".join(table.failures)
+        write_recording(Docker(cluster, None).versions(), observations)
+    print(f"recorded {len(CASES)} cases of mounts")
+
+
 def record_listings():
     with tempfile.TemporaryDirectory() as directory, docker_node() as cluster:
         project = copy_debian_project(Path(directory, "debian"))
@@ -67,7 +101,7 @@ def record_observations():
     print(f"recorded {len(recording['observations'])} observations in {RECORDING}")
 
 
-RECORDERS = {"observations": record_observations, "listings": record_listings}
+RECORDERS = {"observations": record_observations, "listings": record_listings, "mounts": record_mounts}
 
 for name in sys.argv[1:] or RECORDERS:
     RECORDERS[name]()
