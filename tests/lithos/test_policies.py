@@ -147,6 +147,23 @@ def test_a_command_that_a_reboot_interrupts_does_not_start_over(options, runs_ag
     assert launches(core.tick(0.0)) == [WEB] * runs_again
 
 
+@pytest.mark.parametrize(
+    "outcome",
+    [
+        lambda id: e.NotLaunched(id, "its predecessor is still stopping", refused=True, is_delayed=True),
+        lambda id: e.LaunchDeferred(id, "waits for a database", ""),
+        e.LaunchInterrupted,
+    ],
+)
+def test_a_command_that_was_never_launched_still_starts_after_its_entry_has_changed(outcome):
+    world = World(wanted(instance(restart="no")))
+    world.tick()
+    (stored,) = (one for one in world.tell(outcome(world.id())) if isinstance(one, e.WriteFinalExits))
+    assert not stored.exits
+    world.core.reconfigure(wanted(instance(restart="no", of=entry(keep_layers=2))), world.now)
+    assert launches(world.tick(100.0)) == [WEB]
+
+
 def test_a_server_that_stops_cleanly_at_shutdown_has_not_completed() -> None:
     world = running(instance(restart="on-failure"))
     world.tell(e.StopAll())

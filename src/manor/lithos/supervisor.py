@@ -199,7 +199,7 @@ class Supervisor:
                 actions = starting.launched(slot, event.record, now)
                 return actions + (stopping.begin(slot, self._drains, now) if self.stopping else [])
             case e.LaunchDeferred():
-                return starting.deferred(slot, event, now, self._removal)
+                return self._forget_exit(slot) + starting.deferred(slot, event, now, self._removal)
             case e.DatabaseFound():
                 return starting.database_found(slot, event.volume)
             case e.StoreAccepted():
@@ -207,11 +207,11 @@ class Supervisor:
             case e.StoreRefused():
                 return stores.refused(slot, event.reason, now)
             case e.NotLaunched():
-                return starting.not_launched(slot, event, now, self._removal)
+                return self._forget_exit(slot) + starting.not_launched(slot, event, now, self._removal)
             case e.LaunchAdvanced():
                 self._launch_advanced(slot, now)
             case e.LaunchInterrupted():
-                return starting.launch_interrupted(slot, now, self._removal)
+                return self._forget_exit(slot) + starting.launch_interrupted(slot, now, self._removal)
             case e.ProcessChanged():
                 return exits.process_changed(slot, event, now)
             case e.Ended():
@@ -507,6 +507,12 @@ class Supervisor:
             at=round((now + self._to_epoch_s) * 1000),
             error=failure and f"{failure}, and {outcome}",
         )
+        return [e.WriteFinalExits(dict(self.final_exits))]
+
+    def _forget_exit(self, slot: Slot) -> Actions:
+        """Withdraw the interruption that was stored for a launch, if the command has not run after all."""
+        if self.final_exits.pop(str(slot.name), None) is None:
+            return []
         return [e.WriteFinalExits(dict(self.final_exits))]
 
     def clock_stepped(self, step_ms: int) -> None:
