@@ -672,6 +672,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
     )
     merged.receipts = _merge_receipts(every, base, merged.runs)
     merged.place, merged.ports = _merge_places(by_hash, current[0], merged.slots, deployed)
+    merged.vacancies = _merge_vacancies(by_hash, current[0], deployed)
     return merged
 
 
@@ -739,6 +740,19 @@ def _merge_places(
                 if known:
                     ports.setdefault(daemon, {}).setdefault(slot, {})[host] = known
     return place, ports
+
+
+def _merge_vacancies(
+    by_hash: Mapping[str, RoleState], newest: RoleState, deployed: Mapping[str, str | None]
+) -> dict[str, dict[str, int]]:
+    """Take each node's vacancies from the same parent as its placements, because together they count its layers."""
+    vacancies: dict[str, dict[str, int]] = {}
+    for state in by_hash.values():
+        for daemon, counts in state.vacancies.items():
+            for host, count in counts.items():
+                if by_hash.get(deployed.get(host) or "", newest) is state:
+                    vacancies.setdefault(daemon, {})[host] = count
+    return vacancies
 
 
 def cluster_state(schedule: Mapping[str, Any]) -> ClusterState:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from manor.model.role_state import Parent, merge_role
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, running, settle, simulate
 
@@ -150,3 +151,25 @@ def test_a_service_that_never_became_ready_keeps_its_layer_in_a_restart():
     layers = project.layers
     project.act("restart", daemon="web")
     assert project.layers == layers != {} and project.lost == 0
+
+
+def test_a_per_node_service_keeps_its_layer_through_the_drain_of_a_reboot():
+    project = Project({"per-node": 1})
+    hosts, layers = project.hosts(), project.layers
+    for action, expected in (("drain_node", hosts[1:]), ("active_node", hosts)):
+        assert answer_to(project.play, role="_cluster", action=action, node=hosts[0])["ok"]
+        after(project.play, 1)
+        assert (project.hosts(), project.layers, project.lost) == (expected, layers, 0)
+    assert answer_to(project.play, role="_cluster", action="drain_node", node=hosts[0])["ok"]
+    project.act("scale", daemon="web", count=0, removes=True)
+    assert project.layers == {}
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_after_a_partition_each_node_keeps_the_layers_of_the_schedule_that_it_has_applied(order):
+    state = {"version": "v1", "version_ts": 1, "slots": {"a": {"version": "v1", "daemons": {}}}}
+    majority = state | {"place": {"web": {"a": {"n1": 1, "n3": 1}}}}
+    minority = state | {"vacancies": {"web": {"n1": 1, "n3": 1}}}
+    parents = [Parent(name, 1, {"state": {"site": one}}) for name, one in (("large", majority), ("small", minority))]
+    merged = merge_role("site", parents[::order], {"n1": "large", "n3": "small"})
+    assert (merged.place, merged.vacancies) == ({"web": {"a": {"n1": 1}}}, {"web": {"n3": 1}})

@@ -42,7 +42,10 @@ def record_vacancies(role: RoleRound, daemon: str, before: Layers) -> None:
     if vacant and not _is_stopped(role, daemon):
         placed = sum(sum(role.placed(daemon, slot).values()) for slot in before.slots)
         usable_first = sorted(vacant.elements(), key=lambda host: (not _is_usable(role, host), host))
-        vacant = Counter(usable_first[: max(0, role.total(daemon) - placed)])
+        # A `per-node` instance moves nowhere, and returns with its node.
+        returns = daemon in role.hosts and not (daemon in role.state.overrides and role.state.overrides[daemon].removes)
+        awaiting_node = [host for host in usable_first if returns and not _is_usable(role, host)]
+        vacant = Counter(usable_first[: max(0, role.total(daemon) - placed)]) | Counter(awaiting_node)
     vacancies = {**role.state.vacancies, daemon: dict(sorted(vacant.items()))}
     role.state.vacancies = {
         name: hosts for name, hosts in sorted(vacancies.items()) if hosts and name in role.declaration.daemons
