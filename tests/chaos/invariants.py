@@ -23,7 +23,7 @@ JOURNAL_WITHIN_S = 10  # after a boot
 DELAYING_CONDITIONS = ("daemon", "off", "network", "disk", "upgrade", "clock")
 _SILENCING = ("daemon", "off", "network", "disk", "memory", "upgrade")
 # These describe the past, or the host whose CPUs and memory the nodes see.
-LASTING = {"update_rolled_back", "job_failed", "crash_loop", "cpu_high", "memory_low"}
+LASTING = {"update_rolled_back", "job_failed", "crash_loop", "layer_in_memory", "cpu_high", "memory_low"}
 NEVER_TRUE = {"role_frozen", "release_unusable", "daemon_missing", "node_drained", "version_skew"}
 
 

@@ -120,6 +120,8 @@ class World:
 
 
 FAILED_RENDER = {"site": {"ok": False, "deployment": "x", "at": NOW, "error": "bad\ntemplate"}}
+IN_MEMORY = {"bytes": 0, "disk": "/var", "is_in_memory": True}
+LAYERS = {"site/web-a.0": IN_MEMORY, "site/stopped-a.0": IN_MEMORY}
 CASES = [  # "kind severity role node", part of the message, cause
     ("no_leader critical - -", "has no leader", lambda w: w.status.update(leader=None)),
     ("minority critical - -", "reaches 1 of 3", lambda w: w.status.update(partition={"total": 3, "majority": False})),
@@ -162,6 +164,7 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("certificate_expiring critical site -", "expired on 2027-01-15", lambda w: w.certificate.update(not_after=NOW)),
     ("disk_full critical - n2", "99% of /var used", lambda w: w.measure("disk", 0.99, mountpoint="/var")),
     ("disk_full warning - n2", "inodes", lambda w: w.measure("inodes", 0.92)),
+    ("layer_in_memory warning - n2", "site/web.0 keeps", lambda w: w.reports["n2"].update(layers=LAYERS)),
     ("memory_low warning - n2", "93% used", lambda w: w.measure("memory", 0.93)),
     ("cpu_high warning - n2", "99% used", lambda w: w.measure("cpu", 0.99)),
     ("clock_skew warning - n2", "n2 is 12 s off", lambda w: w.offsets.update(n2=-12_000)),

@@ -28,7 +28,9 @@ LOAD_SECONDS_MAX = 600.0
 WORKERS_SCALED = 6
 WORKERS_AT_REST = 4  # the minimum in roles.yaml
 WITHIN_S = 180.0
-HOST_PROBLEMS = (Kind.CPU_HIGH, Kind.MEMORY_LOW, Kind.DISK_FULL)  # of the machine that all nodes share
+
+# These are problems of the machine that all nodes share.
+HOST_PROBLEMS = (Kind.CPU_HIGH, Kind.MEMORY_LOW, Kind.DISK_FULL, Kind.LAYER_IN_MEMORY)
 HALF_A_VISIT = """\
 import time
 from django.db import transaction

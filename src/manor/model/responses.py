@@ -52,6 +52,7 @@ class Kind(StrEnum):
     CERTIFICATE_FAILED = "certificate_failed"
     CERTIFICATE_EXPIRING = "certificate_expiring"
     DISK_FULL = "disk_full"
+    LAYER_IN_MEMORY = "layer_in_memory"
     MEMORY_LOW = "memory_low"
     CPU_HIGH = "cpu_high"
     CLOCK_SKEW = "clock_skew"

@@ -10,3 +10,4 @@ class LayerUsage(msgspec.Struct, frozen=True, gc=False):
 
     bytes: int
     disk: str
+    is_in_memory: bool = False

@@ -14,6 +14,10 @@ import pytest
 from manor.cantal.sources.container_images import Image, measure_writable_layer
 from manor.delivery.attributes import ATTRIBUTES_FILE
 from manor.kernel import mounts
+from manor.lithos.formats.master_config import Places
+from manor.lithos.instance.kept_layers import KeptLayers
+from manor.lithos.process_config import read_master
+from manor.lithos.validation.machine_config import read_configured, wanted
 from tests.lithos.machine import shell
 from tests.waiting import wait_until
 
@@ -66,6 +70,11 @@ def wait_for_starts(machine, name, *expected):
 
 def layer_files(machine):
     return sorted(machine.root.glob("volumes/shop/.layers/*/*"))
+
+
+def kept_layers(machine):
+    places = Places.of(read_master(machine.config).value, machine.config)
+    return KeptLayers(places, wanted(read_configured(places), []))
 
 
 def wait_until_freed(machine):
@@ -164,6 +173,17 @@ def test_surplus_layers_go_also_if_no_master_saw_the_change_but_not_after_a_conf
     wait_until_freed(machine)
 
 
+def test_a_missing_processes_file_deletes_no_layer(machine):
+    start(machine, web=entry())
+    machine.sandbox("shop", **{"volumes-dir": f"{machine.root}/volumes/shop"})
+    (machine.root / "processes/shop.yaml").unlink()
+    kept_layers(machine).collect("shop")
+    assert len(layer_files(machine)) == 1
+    machine.processes({})
+    kept_layers(machine).collect("shop")
+    assert layer_files(machine) == []
+
+
 @pytest.mark.slow
 def test_deleted_files_return_their_space_to_the_node(machine):
     start(machine, web=entry())
@@ -244,6 +264,7 @@ def test_a_layer_that_cannot_be_stored_still_survives_a_crash(machine):
     os.kill(machine.pid("shop/web.0"), signal.SIGKILL)
     wait_for_starts(machine, "web.0", "web.0", "web.0")
     assert "is in memory" in machine.log()
+    assert kept_layers(machine).measure()["shop/web.0"].is_in_memory
 
 
 def test_a_full_layer_is_mounted_again_so_that_its_files_can_be_deleted(machine):

@@ -58,7 +58,7 @@ export type Responses = {
   "/v1/logout": Ok
 }
 
-export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "awaiting_schedule" | "verwalter_error" | "network_broken" | "port_closed" | "storage_unavailable" | "storage_degraded" | "storage_full" | "no_failover" | "stale_copy_written" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
+export type Kind = "no_leader" | "minority" | "node_dead" | "node_silent" | "node_unmanaged" | "node_forgotten" | "awaiting_schedule" | "verwalter_error" | "network_broken" | "port_closed" | "storage_unavailable" | "storage_degraded" | "storage_full" | "no_failover" | "stale_copy_written" | "role_frozen" | "release_unusable" | "daemon_missing" | "render_failed" | "unplaceable" | "release_worse" | "crash_loop" | "not_ready" | "requests_failing" | "update_rolled_back" | "update_stuck" | "job_failed" | "backup_late" | "certificate_failed" | "certificate_expiring" | "disk_full" | "layer_in_memory" | "memory_low" | "cpu_high" | "clock_skew" | "node_drained" | "version_skew" | "data_missing"
 
 export type ActionQueued = {
   registered: number
@@ -514,6 +514,7 @@ export type LastBackup = {
 export type LayerUsage = {
   bytes: number
   disk: string
+  is_in_memory?: boolean
 }
 
 export type Leader = {

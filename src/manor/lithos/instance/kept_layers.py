@@ -95,7 +95,9 @@ class KeptLayers:
                     disk = next(str(path) for path in pool.resolve().parents if path.is_mount())
                     for name, file in _layers_in(sandbox, pool).items():
                         with contextlib.suppress(FileNotFoundError):
-                            usage[str(name)] = LayerUsage(file.stat().st_blocks * _STAT_BLOCK_BYTES, disk)
+                            stored = file.stat()
+                            size = stored.st_blocks * _STAT_BLOCK_BYTES
+                            usage[str(name)] = LayerUsage(size, disk, is_in_memory=not stored.st_size)
         return usage
 
     def _spare(self, sandbox: str, pool: Path) -> dict[InstanceName, Path]:

@@ -271,7 +271,7 @@ def wanted(configured: Configured, records: Iterable[Record]) -> DesiredState:
     for sandbox in configured.sandboxes.values():
         if sandbox.document is None or (sandbox.processes is None and sandbox.errors):
             kept.add(sandbox.name)
-        elif (volumes_dir := sandbox.document.value.volumes_dir) is not None:
+        elif sandbox.processes is not None and (volumes_dir := sandbox.document.value.volumes_dir) is not None:
             by_size = sorted((entry.entry for entry in sandbox.entries.values()), key=lambda entry: entry.keep_layers)
             sizes = {entry.layer_pool: entry.keep_layers for entry in by_size}
             layer_pools[sandbox.name] = LayerPools(volumes_dir, sizes)

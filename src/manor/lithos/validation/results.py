@@ -248,7 +248,7 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     Attributes:
         instances, broken: by name.
         kept: sandboxes of which nothing is stopped, since their files cannot be read; None: all.
-        layer_pools: by sandbox, for those whose files can be read.
+        layer_pools: by sandbox, for those whose processes file exists and can be read.
     """
 
     instances: Mapping[str, Instance] = {}

@@ -95,7 +95,7 @@ def check_cluster(snapshot: HealthSnapshot) -> Iterator[Problem]:
 
 def check_nodes(snapshot: HealthSnapshot) -> Iterator[Problem]:
     """Yield what only the leader can tell."""
-    for check in (_liveness, _missing_data, _resources, _drained, _versions):
+    for check in (_liveness, _missing_data, _resources, _layers_in_memory, _drained, _versions):
         yield from check(snapshot)
 
 
@@ -250,6 +250,32 @@ def _largest_layers(snapshot: HealthSnapshot, disk: Reading) -> list[tuple[int, 
     layers = report.layers.items() if report is not None else ()
     sizes = [(layer.bytes, name) for name, layer in layers if layer.disk == disk.mountpoint]
     return sorted((one for one in sizes if one[0] >= _NAMED_LAYER_BYTES_MIN), reverse=True)[:_LAYERS_NAMED_MAX]
+
+
+def _layers_in_memory(snapshot: HealthSnapshot) -> Iterator[Problem]:
+    found = [
+        (name, host)
+        for host in _in_state(snapshot, "alive")
+        if (report := snapshot.nodes[host].report) is not None
+        for name, layer in sorted(report.layers.items())
+        if layer.is_in_memory and name in (report.instances or {})
+    ]
+    if not found:
+        return
+    name, host = found[0]
+    project, _, service = service_of_instance(name).partition("/")
+    others = f", and so do {len(found) - 1} more" if len(found) > 1 else ""
+    yield snapshot.problem(
+        Kind.LAYER_IN_MEMORY,
+        "warning",
+        f"{name_instance(name)} keeps its files outside volumes in the memory of {host}{others}; a reboot deletes them",
+        nodes={host for _, host in found},
+        remedy=(
+            f"The disk was full, or the node has no loop devices; on {host}, lithos' log says which. Fix that, "
+            f"and save the files that you need with `manor cp`. Then `manor scale {service}=0 -p {project}` "
+            f"discards them, and `manor start {service} -p {project}` starts with a layer on disk."
+        ),
+    )
 
 
 def _drained(snapshot: HealthSnapshot) -> Iterator[Problem]:
