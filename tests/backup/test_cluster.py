@@ -118,8 +118,8 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         (tmp_path / "key").write_text(f"{key}\r\n")
         assert key not in manor("backup", "enable", *repository, f"--key-file={tmp_path / 'key'}")
 
-        # Restore, then deploy.
-        manor("backup", "restore", "shop", "-p", "staging")
+        # Restore, then deploy. The old node may have died between the two backups of a set, which is a hazard.
+        manor("backup", "restore", "shop", "-p", "staging", "--yes")
         (project / "site/new").touch()
         manor("deploy", "-p", "staging")
         assert in_db("ls /site", "staging").split() == ["index", "new"]  # it is still files, and `install` is deleted
@@ -134,7 +134,7 @@ def test_a_volume_survives_the_loss_of_its_cluster(tmp_path, monkeypatch, is_s3)
         assert f"on {new}'s own disk" in manor("volumes")  # this node is also the repository's server
         assert "replaces: the live copy" in manor("backup", "restore", "shop/data", "--dry-run")
         in_db("test ! -e /data/note")
-        manor("backup", "restore", "shop")
+        manor("backup", "restore", "shop", "--yes")
         assert in_db("ls /site") == "index"
         note, restored_rows = in_db("cat /data/note; wc -l < /data/rows").split()
         assert note == "first"

@@ -179,6 +179,6 @@ def test_dumps_are_restored_in_place_and_onto_a_node_that_was_added_later(tmp_pa
         manor("backup", "restore", "shop", "--yes", "--node", third if copy == second else second)
         assert query("select n from t") == "3"  # the stored dump is the newer one
         [off_site] = json.loads(manor("backup", "list", "shop", "--json"))
-        manor("backup", "restore", "shop", "--snapshot", off_site["id"])
+        manor("backup", "restore", "shop", "--snapshot", off_site["id"], "--yes")  # the dead node may have a dump
         assert query("select n from t") == "2"
         assert "(method: command)" in manor("backup", "now", "shop")

@@ -69,7 +69,8 @@ def test_the_deployment_after_a_restore_brings_the_application_back(tmp_path):
         deploy("v1", "first")
         sql("insert into orders select value from generate_series(1, 1000)")
         manor("backup", "now", "shop")
-        assert "may lack the changes that" not in manor("backup", "restore", "shop", "--dry-run")
+        dry_run = user.complete(project, "backup", "restore", "shop", "--dry-run")
+        assert "may lack the changes that" not in dry_run.stdout + dry_run.stderr
         deploy("v2", "second")
 
         output = manor("backup", "restore", "shop", status=1)  # the worker crashes

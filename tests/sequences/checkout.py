@@ -90,7 +90,7 @@ class Checkout:
     def _database(self, release):
         service = self._engine.service()
         service["image"] = "oci:image"
-        service["ports"] = [f"{self._application.db_port}:{self._engine.port}"]
+        service["ports"] = [f"0.0.0.0:{self._application.db_port}:{self._engine.port}"]
         service["environment"]["REVISION"] = str(release.revision)
         if release.source != IMAGE_VOLUME:
             service["volumes"] = [f"{release.source}:{self._engine.mount_point}"]

@@ -47,7 +47,7 @@ def deploy_then_restore(run, step):
 
 def _deploy_clone(run, project):
     release = project_steps.clone(run, project)
-    run.once(*project_steps.deploy_words(run, project, release))
+    run.once(*project_steps.deploy_words(run, project, release), "--yes")
     project_steps.note_release(run, project, release)
 
 

@@ -45,7 +45,7 @@ def _recover(run, project, announcement):
 
 
 def _deploy(run, project, release):
-    run.once(*project_steps.deploy_words(run, project, release))
+    run.once(*project_steps.deploy_words(run, project, release), "--yes")
     project_steps.note_release(run, project, release)
     if not _is_migrated(run, project):
         raise Violation((Invariant.MIGRATIONS, f"the deployment of {project.name} has not run `{MIGRATION}`"))
