@@ -173,3 +173,24 @@ def test_after_a_partition_each_node_keeps_the_layers_of_the_schedule_that_it_ha
     parents = [Parent(name, 1, {"state": {"site": one}}) for name, one in (("large", majority), ("small", minority))]
     merged = merge_role("site", parents[::order], {"n1": "large", "n3": "small"})
     assert (merged.place, merged.vacancies) == ({"web": {"a": {"n1": 1}}}, {"web": {"n3": 1}})
+
+
+@pytest.mark.parametrize(("instances", "then"), [*zip(COUNTS, COUNTS, strict=True), (2, 5)])
+def test_a_service_that_restarts_with_a_changed_dependency_starts_on_its_layers(instances, then):
+    def deploy(version):
+        project.publish(version, project.image)
+        release = project.play.runtime["site"][version]
+        release["daemons"]["web"]["restarts_with"] = ["db"]
+        release["daemons"]["db"] = {"image": f"db.{version}", "config": "/c"}
+        release["role"]["daemons"]["db"] = {"instances": 0}
+        project.act("start_update", version=version)
+
+    project = moved_project(instances)
+    deploy("v2")
+    before, layers = running(project.play), project.layers
+    project.instances = then
+    deploy("v3")
+    assert project.play.schedule["roles"]["site"]["version"] == "v3"
+    assert not before.keys() & running(project.play).keys()
+    assert project.layers.keys() >= layers.keys() and project.lost == 0
+    assert project.most_running == len(running(project.play))

@@ -376,9 +376,15 @@ class RoleRound:
 
     def hands_layers_over(self, daemon: str) -> bool:
         """Return whether the daemon is being restarted, so that each new instance takes an old one's layer."""
-        slots = self.state.slots.values()
-        is_restart = len(slots) == 2 and len({slot.version for slot in slots}) == 1
-        return is_restart and self.keeps_layers(daemon) and not self.is_unchanged(daemon)
+        if len(self.state.slots) != 2 or not self.keeps_layers(daemon) or self.is_unchanged(daemon):
+            return False
+        one, other = self.state.slots.values()
+        if one.version == other.version:
+            return True
+        # A deployment of its dependency restarts it too.
+        records = (self.daemon_record(daemon, slot) for slot in self.state.slots)
+        has_dependency = any(record is not None and record.restarts_with for record in records)
+        return has_dependency and one.daemons.get(daemon) == other.daemons.get(daemon)
 
     def first_index(self, daemon: str, slot: str, host: str) -> int:
         """Return the lowest index of a slot's instances on a node.
