@@ -31,7 +31,7 @@ def test_an_entry_of_a_custom_scheduler_needs_no_fields(sandbox, name):
 @pytest.mark.parametrize("value", [None, 3, "text", [1], {"shop": [1]}, {"shop": {"slots": 1}, "_cluster": 2}])
 def test_a_custom_scheduler_may_use_state_and_network_for_anything(value):
     schedule = Schedule({"roles": {"shop": {"version": "v1"}}, "state": value, "network": value})
-    assert describe_roles(Schedule(schedule), {}, ())["shop"].version == "v1"
+    assert describe_roles(schedule, {}, ())["shop"].version == "v1"
     assert (schedule.state_of("shop"), schedule.partial_state_of("shop").slots) == (None, {})
     assert (schedule.routes, schedule.allowed_domains, schedule.pins) == ([], {}, {})
 
@@ -40,12 +40,12 @@ def test_a_later_value_in_one_field_of_a_state_does_not_hide_the_others():
     schedule = with_state(shop=STATE | {"data_check": {"stage": "later"}})
     assert schedule.state_of("shop") is None
     assert schedule.partial_state_of("shop") == with_state(shop=STATE).state_of("shop")
-    assert users_of(Schedule(schedule), "shop/data") == ["shop/db"]
+    assert users_of(schedule, "shop/data") == ["shop/db"]
 
 
 def test_a_volume_does_not_look_unused_because_its_records_are_unreadable():
     schedule = with_state(shop={"slots": {"a": 1}}, _cluster={"volumes": {"shop/data": 1}, "volume_operations": [1]})
-    for read in (lambda: schedule.pins, lambda: schedule.operations, lambda: users_of(Schedule(schedule), "shop/data")):
+    for read in (lambda: schedule.pins, lambda: schedule.operations, lambda: users_of(schedule, "shop/data")):
         with pytest.raises(msgspec.ValidationError):
             read()
     assert schedule.sandbox_of("shop") == "shop"
