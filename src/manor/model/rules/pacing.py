@@ -8,7 +8,7 @@ from enum import Enum
 from manor.model.declaration import Update
 from manor.model.responses import Phase
 from manor.model.rules.handover import awaits_successor
-from manor.model.rules.one_writer import awaits_predecessor, must_stop_first, successors
+from manor.model.rules.one_writer import awaits_predecessor, hands_over, must_stop_first, successors
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.workers import is_worker
@@ -61,7 +61,7 @@ def pause_cause(role: RoleRound, daemon: str) -> PauseCause | None:
         return PauseCause.WRITES_VOLUME
     if role.declaration.update.strategy == "restart":
         return PauseCause.RESTART_STRATEGY
-    return PauseCause.WORKER if is_worker(role, daemon) else None
+    return PauseCause.WORKER if is_worker(role, daemon) or hands_over(role, daemon) else None
 
 
 def update_order(role: RoleRound, daemon: str) -> Order:

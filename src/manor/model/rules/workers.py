@@ -36,11 +36,39 @@ def note_listening(role: RoleRound) -> None:
 
 def is_worker(role: RoleRound, daemon: str) -> bool:
     """Return whether nothing connects to a Compose service. One that has not run yet is judged by its declaration."""
-    if all(record.named_ports is None for record in _records(role, daemon)) or is_declared_server(role, daemon):
+    if not _is_observable(role, daemon):
         return False
     is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
     is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
     return not role.state.listening.get(daemon, bool(_ports(role, daemon)) or is_needed)
+
+
+def may_be_same_worker(role: RoleRound, one: str, other: str) -> bool:
+    """Return whether two daemons may be one worker under two names, which must not overlap."""
+    if "start-first" in (role.declaration.daemons[name].update_order for name in (one, other)):
+        return False
+    return any(
+        _runs_alone(role, known) and (_runs_alone(role, unknown) or _resembles(role, unknown, known))
+        for known, unknown in ((one, other), (other, one))
+    )
+
+
+def _runs_alone(role: RoleRound, daemon: str) -> bool:
+    """Return whether it is a worker. One that opens a port says so with its update order."""
+    return role.declaration.daemons[daemon].update_order == "stop-first" or is_worker(role, daemon)
+
+
+def _resembles(role: RoleRound, daemon: str, worker: str) -> bool:
+    """Return whether a daemon has not been observed yet, and declares no port that the worker does not."""
+    if daemon in role.state.listening or not _is_observable(role, daemon):
+        return False
+    return set(_ports(role, daemon)) <= set(_ports(role, worker))
+
+
+def _is_observable(role: RoleRound, daemon: str) -> bool:
+    """Return whether it is a Compose service whose open ports decide whether it is a worker."""
+    is_compose = any(record.named_ports is not None for record in _records(role, daemon))
+    return is_compose and not is_declared_server(role, daemon)
 
 
 def is_declared_server(role: RoleRound, daemon: str) -> bool:

@@ -18,6 +18,7 @@ from manor.model.release import ReleaseSpec
 from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.handover import awaits_ingress, find_nodes_without_protection
+from manor.model.rules.one_writer import find_exiting_worker
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import pinned_hosts
@@ -159,6 +160,9 @@ def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str]
     for daemon in unreached:
         if role.is_draining(daemon, update.shrinking):
             return Wait(WaitKind.DRAINING, daemon)
+        # The new release's time limit does not allow for a removed worker's `stop_grace_period`.
+        if (worker := find_exiting_worker(role, daemon)) is not None:
+            return Wait(WaitKind.DRAINING, worker)
     if waits:
         until = min((wait.until for wait in waits if wait.until is not None), default=None)
         return _find_unmanaged(role, unreached, update.growing) or waits[0]._replace(until=until)
