@@ -152,6 +152,14 @@ def declare_backups(project: Project, target: Target, diagnostics: Diagnostics) 
         if volume.external and target.volumes is not None and name not in target.volumes:
             problem = f"the project has no volume `{name}` yet, and projects cannot share one"
             diagnostics.error(at, f"{problem}; remove `external` to create an empty one, or use one project")
+        if key in target.shared_volumes:
+            cause = (
+                f"the volume `{volume.name}` would start empty, because projects cannot share"
+                f" `{target.shared_volumes[key]}`, which has that name"
+            )
+            removal = "" if name == key and volume.name != key else " or remove `name`"
+            remedy = f"give it a `name` of its own{removal}; to share the data, put the services into one project"
+            diagnostics.hazard(project.at("volumes", key, "name"), cause, remedy)
         try:
             match volume.extension:
                 case None:

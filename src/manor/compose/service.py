@@ -31,6 +31,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     allowances: Allowances | None = None  # of the project's sandbox; None if unknown
     volumes: Collection[str] | None = None  # those that exist; None if unknown
     mounted_volumes: Collection[str] = ()  # by the running release
+    shared_volumes: Mapping[str, str] = {}  # by a new volume's key: the other project's that Docker would mount
     mounts: Sequence[MountRecord] = ()  # earlier decisions; of two for one volume, the later counts
     kept_hostnames: Mapping[str, str] = {}  # by service, from before host names were set
     node_addresses: Collection[str] = ()  # and names

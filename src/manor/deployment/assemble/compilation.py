@@ -31,6 +31,7 @@ from manor.deployment.assemble.hostnames import find_kept_hostnames
 from manor.deployment.assemble.image_pins import ImagePins
 from manor.deployment.assemble.image_sources import known_images
 from manor.deployment.assemble.mount_records import fetch_pins, known_mounts
+from manor.deployment.assemble.shared_volumes import find_shared_volumes
 from manor.deployment.findings import Review
 from manor.deployment.manifest import ProjectRole
 from manor.deployment.options import DeployOptions
@@ -88,6 +89,7 @@ class ClusterFacts(Struct, frozen=True):
     # The running release, or the last one of a removed project, whose volumes may have outlived it.
     last: ReleaseSpec
     node_architectures: Mapping[str, str] = {}
+    shared_volumes: Mapping[str, str] = {}
 
 
 class Compilation(ComposeSource, frozen=True):
@@ -166,7 +168,8 @@ def fetch_facts(connection: Connection, source: ComposeSource, present: RoleInfo
         node_addresses=_node_addresses(nodes),
         current=base.release,
     )
-    return ClusterFacts(stored, running, running or removed, node_architectures(nodes))
+    shared = find_shared_volumes(connection, source.project, present.volumes)
+    return ClusterFacts(stored, running, running or removed, node_architectures(nodes), shared)
 
 
 def _node_addresses(nodes: Mapping[str, NodeInfo]) -> list[str]:
@@ -208,6 +211,7 @@ def compile_source(
         allowances=stored.allowances,
         volumes=stored.volumes,
         mounted_volumes=running.named_volumes | running.shipped_volumes,
+        shared_volumes=facts.shared_volumes,
         mounts=stored.mounts,
         kept_hostnames=stored.kept_hostnames,
         node_addresses=stored.node_addresses,
