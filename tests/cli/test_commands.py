@@ -1,6 +1,7 @@
 """The daily commands against a scripted cluster, and those that need none."""
 
 import json
+import shutil
 import signal
 import subprocess
 from enum import IntEnum
@@ -372,6 +373,21 @@ def test_cp_replaces_a_file_that_is_mounted_by_itself(tmp_path):
     inside = [*mount, tmp_path / "in the volume", tmp_path / "mounted"]
     cp.upload(lambda words: [*inside, *words], str(tmp_path / "new"), str(tmp_path / "mounted"))
     assert (tmp_path / "in the volume").read_text() == "new"
+
+
+@pytest.mark.parametrize("copy", [cp.upload, cp.download])
+@pytest.mark.parametrize(("target", "mode"), [("to", 0o600), ("to/a file", 0o700), ("to/new", 0o600)])
+def test_cp_copies_a_file_in_an_image_without_tar(copy, target, mode, tmp_path):
+    for directory in ("bin", "to"):
+        (tmp_path / directory).mkdir()
+    for program in ("sh", "cat", "chmod", "rm", "stat"):
+        (tmp_path / "bin" / program).symlink_to(shutil.which(program))
+    (tmp_path / "to/a file").write_text("the earlier version")
+    (tmp_path / "a file").write_bytes(b"\0\xff")
+    (tmp_path / "a file").chmod(mode)
+    copy(lambda words: ["env", f"PATH={tmp_path}/bin", *words], str(tmp_path / "a file"), str(tmp_path / target))
+    copied = tmp_path / ("to/a file" if target == "to" else target)
+    assert (copied.read_bytes(), copied.stat().st_mode & 0o777) == (b"\0\xff", mode)
 
 
 @pytest.mark.parametrize("copy", [cp.upload, cp.download])

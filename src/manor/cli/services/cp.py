@@ -1,10 +1,15 @@
-"""`manor cp`: copy files to or from a service, as a tar stream through an instance or a one-off container."""
+"""`manor cp`: copy files to or from a service, as a tar stream through an instance or a one-off container.
+
+In an image without `tar`, a single file goes through `cat`.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import posixpath
+import re
+import stat
 import subprocess
 import tarfile
 import tempfile
@@ -21,13 +26,21 @@ from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
 from manor.deployment.runs.one_off import deployed_setup, plan_one_off
+from manor.kernel.files import closing_fd
 from manor.model.role_state import Setup
 
 Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it
 
+# Programs are searched as `exec` does, because a shell's `command -v` also finds the applets of BusyBox.
+_HAS_TAR: Final = 'has_tar() { IFS=:; for place in $PATH; do test -x "$place/tar" && return; done; }'
+_MODE_WITHOUT_TAR: Final = f'{_HAS_TAR}; has_tar || {{ test -f "$0" && ! test -L "$0" && stat -c %a "$0"; }}'
+_REPLACE_FILE: Final = 'umask 077 && rm -f "$0" && cat > "$0" && chmod "$1" "$0"'
+
 # tar would unlink a file that is mounted by itself, which the kernel refuses.
 _MOUNTED_FILE: Final = 3
-_KIND_OF_TARGET: Final = f"""test -d "$0" && exit
+_KIND_OF_TARGET: Final = f"""{_HAS_TAR}
+(has_tar) || echo "no tar"
+test -d "$0" && exit
 while read -r _ _ _ _ place _; do [ "$place" != "$0" ] || exit {_MOUNTED_FILE}; done < /proc/self/mountinfo
 exit 1"""
 
@@ -126,18 +139,22 @@ def _upload_to_stopped(context: Context, service: _StoppedService, source: str, 
 
 def upload(inside: Inside, source: str, target: str) -> None:
     """Copy into the directory `target` if it exists, else to that name. `DIR/.` stands for a directory's contents."""
-    os.lstat(source)
+    mode = os.lstat(source).st_mode
     directory = target
     name = posixpath.basename(source.rstrip("/"))
-    kind = subprocess.run(inside(["sh", "-c", _KIND_OF_TARGET, target]), stdin=subprocess.DEVNULL).returncode
+    query = inside(["sh", "-c", _KIND_OF_TARGET, target])
+    found = subprocess.run(query, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+    kind = found.returncode
     if kind == _MOUNTED_FILE and os.path.isfile(source):
-        with open(source, "rb") as file:
-            _check(subprocess.run(inside(["sh", "-c", 'cat > "$0"', target]), stdin=file).returncode)
+        _send_file(source, inside(["sh", "-c", 'cat > "$0"', target]))
         return
     if kind != 0:
         if target.endswith("/") and not os.path.isdir(source):
             raise ManorError(f"the container has no directory {target}")
         directory, name = posixpath.split(target.rstrip("/"))
+    if b"no tar" in found.stdout and stat.S_ISREG(mode):
+        _send_file(source, inside(["sh", "-c", _REPLACE_FILE, posixpath.join(directory, name), f"{mode & 0o777:o}"]))
+        return
     with (
         subprocess.Popen(inside(["tar", "-xof", "-", "-C", directory]), stdin=subprocess.PIPE, bufsize=0) as remote,
         contextlib.suppress(BrokenPipeError),  # its exit status tells
@@ -149,6 +166,11 @@ def upload(inside: Inside, source: str, target: str) -> None:
         else:
             archive.add(source, name)
     _check(remote.returncode)
+
+
+def _send_file(source: str, command: list[str]) -> None:
+    with open(source, "rb") as file:
+        _check(subprocess.run(command, stdin=file).returncode)
 
 
 def download(inside: Inside, source: str, target: str) -> None:
@@ -166,17 +188,30 @@ def download(inside: Inside, source: str, target: str) -> None:
     if not staging_parent.is_dir():
         raise ManorError(f"there is no directory {staging_parent}")
     with tempfile.TemporaryDirectory(prefix=".manor-cp.", dir=staging_parent) as staging:
-        command = inside(["tar", "-cf", "-", "-C", directory, f"./{name}"])
-        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as remote:
-            unpack = ["tar", "-xf", "-", "--no-same-owner", "--no-same-permissions", "-C", staging]
-            local = subprocess.run(unpack, stdin=remote.stdout, capture_output=True, text=True)
-        _check(remote.returncode)
-        if local.returncode != 0:
-            raise ManorError(f"cannot unpack the files: {local.stderr.strip()}")
         arrived = Path(staging, name)
+        query = inside(["sh", "-c", _MODE_WITHOUT_TAR, source])
+        mode = subprocess.run(query, stdin=subprocess.DEVNULL, capture_output=True).stdout.strip()
+        if re.fullmatch(b"[0-7]{1,4}", mode):
+            _receive_file(inside(["sh", "-c", 'cat "$0"', source]), arrived, int(mode, 8) & 0o777)
+        else:
+            _receive_archive(inside(["tar", "-cf", "-", "-C", directory, f"./{name}"]), staging)
         if target.endswith("/") and not os.path.isdir(target) and not arrived.is_dir():
             raise ManorError(f"there is no directory {target}")
         _merge(arrived, destination)
+
+
+def _receive_file(command: list[str], path: Path, mode: int) -> None:
+    with closing_fd(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)) as fd:
+        _check(subprocess.run(command, stdin=subprocess.DEVNULL, stdout=fd).returncode)
+
+
+def _receive_archive(command: list[str], directory: str) -> None:
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as remote:
+        unpack = ["tar", "-xf", "-", "--no-same-owner", "--no-same-permissions", "-C", directory]
+        local = subprocess.run(unpack, stdin=remote.stdout, capture_output=True, text=True)
+    _check(remote.returncode)
+    if local.returncode != 0:
+        raise ManorError(f"cannot unpack the files: {local.stderr.strip()}")
 
 
 def _merge(source: Path, target: Path) -> None:
@@ -196,7 +231,7 @@ def _merge(source: Path, target: Path) -> None:
 
 def _check(status: int) -> None:
     if status != 0:
-        needs = "`sh` and `tar` in the image, and access for the service's user or that of -u"
+        needs = "`sh` in the image, `tar` for a directory, and access for the service's user or that of -u"
         raise CopyFailed(f"the copy failed; it needs {needs}")
 
 

@@ -25,7 +25,7 @@ def image_layer():
         "bin/",
         "etc/",
         ("bin/busybox", Path(shutil.which("busybox")).read_bytes(), 0o755, 0),
-        *(f"bin/{name} -> busybox" for name in ("sh", "mkdir", "rm", "tar")),
+        *(f"bin/{name} -> busybox" for name in ("sh", "mkdir", "rm")),
         ("etc/passwd", b"root:x:0:0::/:/bin/sh\napp:x:999:999::/:/bin/sh\n", 0o644, 0),
         ("etc/group", b"root:x:0:\napp:x:999:\n", 0o644, 0),
         ("bin/probe", Path(__file__).with_name("probe").read_bytes(), 0o755, 0),
