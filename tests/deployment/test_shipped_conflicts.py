@@ -76,3 +76,15 @@ def test_an_edit_of_a_file_that_the_service_has_changed_is_refused(project, monk
     assert hazards(second, fail) == []
     (doubt,) = hazards(second, fail, existing=[config.volumes["/www"].name])
     assert "cannot tell whether node1 would skip changes" in doubt
+
+    # Git tracks none of these files, so a fresh clone would lack them too.
+    Path("site/index.php").unlink()
+    Path("site/b.db").unlink()
+    third = build({})
+    assert [hazard for hazard in hazards(third) if hazard not in (file, database)] == [
+        "hazard: shop: this checkout lacks untracked files that the running release has, and they would not be deleted:"
+        " site/index.php; to keep them, deploy once with --yes; to delete them, run"
+        " `manor exec shop/web rm /www/index.php`, and deploy again"
+    ]
+    (copies["/www"] / "index.php").unlink()
+    assert hazards(third) == [file, database]

@@ -19,6 +19,8 @@ def deploy_words(run, project, release):
 
 def _change(run, project, release, words):
     """Run a command that leads to a release. If it passes without `--yes`, the operator expects the same rows."""
+    if "--strict" in words and _lacks_uploads(run, project, words):
+        words = [word for word in words if word != "--strict"]
     accepts = [] if "--strict" in words else ["--yes"]
     wants_other_data = ["--allow-empty", release.service] if release.mount != project.release.mount else []
     if not wants_other_data or not project.is_deployed:
@@ -31,6 +33,13 @@ def _change(run, project, release, words):
         run.require_serving(project)
         run.manor(*words, *wants_other_data, *accepts)
     _check_change(run, project, release)
+
+
+def _lacks_uploads(run, project, words):
+    """Return whether the command is refused because a clone lacks untracked files. The operator then keeps them."""
+    if not (project.is_deployed and ENGINES[project.application.engine].tracked_files):
+        return False
+    return "lacks untracked files" in run.once(*words, "--dry-run", statuses=(0, 1)).stdout
 
 
 def _check_change(run, project, release):

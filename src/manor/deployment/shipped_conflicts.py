@@ -1,4 +1,4 @@
-"""Find the edits of a checkout that would not reach a service, because it has changed the same files.
+"""Find the edits of a checkout that would not reach a service, because it has written to the same directory.
 
 A node never undoes what a service has written. So the nodes that have the files are asked before anything changes.
 """
@@ -9,7 +9,7 @@ import os
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
-from typing import NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 from manor.compose.git_files import is_ignored
@@ -25,6 +25,8 @@ from manor.lithos.formats.container import DataVolume
 from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate
 from manor.model.release import ReleaseSpec
 
+_NAMED_MAX: Final = 3
+
 
 class _Mount(NamedTuple):
     """A service's mount of a shipped volume."""
@@ -34,6 +36,7 @@ class _Mount(NamedTuple):
     volume: DataVolume
     image: Path
     source: Path  # the directory of the checkout that the volume's paths are relative to
+    inner_mounts: list[str]  # the service's mount points below this one
 
     def files(self) -> ShippedFiles:
         ship = str(self.volume.ship)
@@ -41,7 +44,9 @@ class _Mount(NamedTuple):
         return {os.fsdecode(path)[len(ship) :]: (file.size, file.digest) for path, file in listed}
 
     def shows(self, path: str) -> bool:
-        return PurePosixPath(path).is_relative_to(self.volume.subpath or "")
+        if not PurePosixPath(path).is_relative_to(self.volume.subpath or ""):
+            return False
+        return not any(map(PurePosixPath(self.in_container(path)).is_relative_to, self.inner_mounts))
 
     def in_container(self, path: str) -> str:
         return str(self.mount_point / PurePosixPath(path).relative_to(self.volume.subpath or ""))
@@ -73,7 +78,10 @@ def _changed_mounts(release: BuiltRelease, running: ReleaseSpec) -> dict[str, li
             if isinstance(volume, DataVolume) and volume.name and volume.ship:
                 directory = volume.ship.lstrip("/")
                 source = sources.get(directory) or sources[f"{directory}/{volume.subpath}"].parent
-                mounts.setdefault(volume.name, []).append(_Mount(name, mount_point, volume, root, source))
+                inner = [
+                    other for other in config.volumes if PurePosixPath(mount_point) in PurePosixPath(other).parents
+                ]
+                mounts.setdefault(volume.name, []).append(_Mount(name, mount_point, volume, root, source, inner))
     return {volume: mounts[volume] for volume in sorted(changed & mounts.keys())}
 
 
@@ -96,8 +104,13 @@ def _ask(agent: Client, change: Change, node: str, volume: str, mounts: list[_Mo
 def _describe(project: str, root: Path, update: ShippedUpdate, mounts: list[_Mount]) -> Iterator[Finding]:
     source = mounts[0].source
     for path in update.conflicts:
-        if showing := [mount for mount in mounts if mount.shows(path)]:
-            yield _conflict(project, min(showing, key=lambda mount: mount.volume.read_only), path)
+        if mount := _mount_of(path, mounts):
+            yield _conflict(project, mount, path)
+    lacking = [path for path in update.left if not os.path.lexists(source / path)]
+    shown_by = {path: _mount_of(path, mounts) for path in lacking}
+    for mount in mounts:
+        if paths := [path for path in lacking if shown_by[path] is mount]:
+            yield _lacking(project, mount, paths, update.left_count - len(update.left))
     for database in (source / path for path in update.databases):
         # One that git ignores is the data of a local run, and no edit.
         if not is_ignored(root, database):
@@ -113,6 +126,23 @@ def _describe(project: str, root: Path, update: ShippedUpdate, mounts: list[_Mou
         yield Finding(
             Severity.HAZARD, f"{update.unlisted} more files in {shown_path(source)} would be skipped", project
         )
+
+
+def _mount_of(path: str, mounts: list[_Mount]) -> _Mount | None:
+    """Return a mount through which a service sees a path, and a writable one if there is any."""
+    return min((mount for mount in mounts if mount.shows(path)), key=lambda mount: mount.volume.read_only, default=None)
+
+
+def _lacking(project: str, mount: _Mount, paths: list[str], unlisted: int) -> Finding:
+    """Describe untracked files that the user may have deleted, or that a fresh clone has never had."""
+    names = ", ".join(shown_path(mount.source / path) for path in paths[:_NAMED_MAX])
+    if more := len(paths[_NAMED_MAX:]) + unlisted:
+        names += f" and {more} more"
+    arguments = ["PATH..."] if unlisted else [mount.in_container(path) for path in paths]
+    command = shlex.join(["manor", "exec", f"{project}/{mount.service}", "rm", *arguments])
+    cause = f"this checkout lacks untracked files that the running release has, and they would not be deleted: {names}"
+    remedy = f"to keep them, deploy once with --yes; to delete them, run `{command}`, and deploy again"
+    return Finding(Severity.HAZARD, visible(cause), project, visible(remedy))
 
 
 def _conflict(project: str, mount: _Mount, path: str) -> Finding:

@@ -7,6 +7,7 @@ import os
 import pytest
 
 from manor.delivery.attributes import ATTRIBUTES_FILE
+from manor.lithos.formats.shipped_updates import LEFT_BYTES_MAX
 from manor.lithos.formats.tracked_files import format_tracked
 from manor.lithos.instance.shipped_volumes import _check, _User, predict_update
 from manor.volumes.disk.volume import Volume, unpack
@@ -67,6 +68,17 @@ def test_a_node_predicts_exactly_what_an_update_skips(node, tracked):
     update = node.deploy(wanted)
     assert (predicted.conflicts, predicted.databases) == (update.conflicts, update.databases)
     assert len([path for path in update.conflicts if not path.endswith(".db")]) == 6 + 2 * tracked
+    assert predicted.left == [path for path in update.left if not path.endswith(".db")]
+    assert len(predicted.left) == (0 if tracked else 3)
+    assert predict_update(node.volume.named, listing).left == []
+
+
+@pytest.mark.parametrize(("count", "listed"), [(50, 50), (200, LEFT_BYTES_MAX // 102)])
+def test_a_prediction_lists_as_many_lacking_files_as_a_message_holds(node, count, listed):
+    node.deploy({f"{number:0100}": b"picture" for number in range(count)})
+    write(node.top, {"new": b"new"})
+    predicted = predict_update(node.volume.named, {})
+    assert (len(predicted.left), predicted.left_count) == (listed, count)
 
 
 def test_a_copy_predicts_no_conflict_for_what_only_the_service_has_changed(node, copy_of):

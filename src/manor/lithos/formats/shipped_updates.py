@@ -11,6 +11,7 @@ import msgspec
 from manor.kernel.files import locked_directory, write_whole
 
 PATHS_MAX: Final = 20  # of each kind, in one update
+LEFT_BYTES_MAX: Final = 16_000  # as JSON
 _UPDATES_MAX: Final = 100
 
 ShippedFiles = dict[str, tuple[int, str]]  # relative path -> size and SHA-256
@@ -25,7 +26,8 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
         conflicts: files that both the release and the service have changed; the service's version stays.
         unlisted: how many more of those two kinds there are.
         replaced_dir: the directory on the node that has the files which were replaced or deleted.
-        left: the first of the `left_count` files that stay although the release no longer has them.
+        left: the first of the `left_count` files that stay although the release no longer has them. A prediction has
+            no databases, and as many of the others as fit into `LEFT_BYTES_MAX`, so that one command can delete them.
     """
 
     volume: str

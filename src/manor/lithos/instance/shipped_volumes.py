@@ -13,6 +13,7 @@ import contextlib
 import errno
 import fcntl
 import hashlib
+import itertools
 import json
 import os
 import posixpath
@@ -30,8 +31,15 @@ from manor.kernel.files import closing_fd, locked_directory, sync_directory, wri
 from manor.kernel.live_tree import opened_file, opened_path
 from manor.kernel.rooted_paths import open_inside
 from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.shipped_updates import PATHS_MAX, ShippedFiles, ShippedUpdate, append_shipped_update
+from manor.lithos.formats.shipped_updates import (
+    LEFT_BYTES_MAX,
+    PATHS_MAX,
+    ShippedFiles,
+    ShippedUpdate,
+    append_shipped_update,
+)
 from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
+from manor.lithos.instance.database_files import Databases
 from manor.lithos.instance.shipped_files import (
     Comparison,
     Entry,
@@ -204,7 +212,7 @@ class _ShippedVolume:
                 private=private,
             )
             record.shipped = update.run(record.shipped, list_tree(source))
-            newly_left = [path for path in update.left.keys() - record.left.keys() if _has_file(target, path)]
+            newly_left = _newly_left(update, record)
             record.tracked = user.tracked(record.shipped)
             for path in record.tracked:
                 ShippedMarks(target).add_content(path, record.shipped[path].content)
@@ -255,7 +263,16 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
                 }
             comparison = Comparison(target=target, is_written=True, removable=record.tracked, left=record.left)
             comparison.predict(before, wanted)
-    return volume.report(comparison, datetime.now(UTC))
+            databases = Databases(target)
+            left = _printable(path for path in _newly_left(comparison, record) if databases.containing(path) is None)
+    sizes = itertools.accumulate(len(json.dumps(path)) for path in left)
+    listed = [path for path, size in zip(left, sizes, strict=True) if size <= LEFT_BYTES_MAX]
+    return replace(volume.report(comparison, datetime.now(UTC)), left=listed, left_count=len(left))
+
+
+def _newly_left(comparison: Comparison, record: _Record) -> list[str]:
+    """Return the files that stay in the volume although this release is the first to lack them."""
+    return [path for path in comparison.left.keys() - record.left.keys() if _has_file(comparison.target, path)]
 
 
 def _has_path(top: int, path: str) -> bool:
@@ -269,7 +286,11 @@ def _has_file(top: int, path: str) -> bool:
 
 
 def _first_paths(paths: Iterable[str]) -> list[str]:
-    return [os.fsencode(path).decode(errors="backslashreplace") for path in sorted(paths)[:PATHS_MAX]]
+    return _printable(paths)[:PATHS_MAX]
+
+
+def _printable(paths: Iterable[str]) -> list[str]:
+    return [os.fsencode(path).decode(errors="backslashreplace") for path in sorted(paths)]
 
 
 @contextlib.contextmanager

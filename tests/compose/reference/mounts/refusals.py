@@ -60,7 +60,7 @@ class User:
 
     def _follow(self, line, checkout):
         """Run the command or paste the setting that keeps the mount's meaning. Returns whether the line has one."""
-        if command := re.search("`manor ((sandbox allow|cp) [^`]+)`", line):
+        if command := re.search("`manor ((sandbox allow|cp|exec) [^`]+)`", line):
             self._run(checkout, shlex.split(command[1]))
         elif setting := re.search("`(x-manor: { files: [^`]+)`", line):
             checkout.files.update(yaml.safe_load(setting[1])["x-manor"]["files"])

@@ -25,6 +25,8 @@ MAY_BE_REFUSED = (
     "file-ro/missing/start",
     "directory/missing/edit",
     "directory/empty/edit",
+    "directory/ignored/edit",
+    "source/ignored/edit",
     "directory/*/edit-written",
     "file/*/edit-written",
     "source/*/edit-written",
