@@ -30,6 +30,8 @@ def compile_service(directory, options, script="", top="", **target):
         ("./data:/data", "mkdir data; touch data/PG_VERSION", "because it holds a database"),
         ("./shop:/app/shop", f"{SQLITE} shop", "write-ahead log"),
         ("./shop.db:/app/shop.db", "touch shop.db", "write-ahead log"),
+        ("./tls.key:/tls.key", "echo key > tls.key", "`web` could not renew it"),
+        ("./tls/full.pem:/full.pem", "mkdir tls; echo key > tls/full.pem", "add `:ro`"),
     ],
 )
 def test_each_setting_that_a_hazard_names_settles_it(directory, volumes, script, cause):
@@ -50,6 +52,7 @@ def test_each_setting_that_a_hazard_names_settles_it(directory, volumes, script,
         ("volumes: [./shop.db:/data/shop.db, named:/data]", f"{SQLITE} shop.db"),
         ("volumes: [./bolt.db:/bolt.db]", "echo another format > bolt.db"),
         ("volumes: ['/etc/localtime:/etc/localtime:ro'], environment: {TZ: UTC}", ""),
+        ("volumes: [./.env:/app/.env, './tls.key:/tls.key:ro']", "echo A=1 > .env; echo key > tls.key"),
         ("tmpfs: ['/tmp:size=1m,noatime']", ""),
     ],
 )
@@ -75,6 +78,14 @@ def test_a_build_context_that_is_declared_as_files_keeps_what_the_service_writes
     compiled = compile_service(directory, "volumes: [.:/app]", top="x-manor: {files: [.]}")
     config = compiled.config("web")
     assert config.shipped_volumes == (config.volumes["/app"].name,) and compiled.warnings == ""
+
+
+@pytest.mark.parametrize("around", ["", ".:/app"])
+def test_a_key_that_is_declared_as_files_is_writable(directory, around):
+    top = f"x-manor: {{files: [./tls.key, {around.partition(':')[0]}]}}"
+    compiled = compile_service(directory, f"volumes: [./tls.key:/tls.key, {around}]", "echo key > tls.key", top)
+    key = compiled.config("web").volumes["/tls.key"]
+    assert key.name.startswith("tls") and key.ship and not key.read_only
 
 
 def test_a_read_only_build_context_is_read_only_and_has_the_mount_points_inside_it(directory):

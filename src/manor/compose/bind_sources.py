@@ -33,7 +33,8 @@ from manor.model.allowances import Allowances
 from manor.volumes.path_volumes import volume_for, volume_names
 
 PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore"})
-SECRET_NAME: Final = re.compile(r"(^|\.)env($|\.)|\.(key|pem)$")
+KEY_NAME: Final = re.compile(r"\.(key|pem)$")
+SECRET_NAME: Final = re.compile(rf"(^|\.)env($|\.)|{KEY_NAME.pattern}")
 
 _SYSTEM_TREES: Final = (
     "/bin", "/boot", "/dev", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/run", "/sbin", "/snap", "/sys", "/usr",
@@ -289,7 +290,7 @@ class BindSources:
         is_file = os.path.isfile(inner.path)
         if inner.kind is Kind.HOST:
             return not self._must_be_on_host(inner.path, inner.key) and not inner.path.is_relative_to(self._root)
-        if inner.kind is Kind.SECRET or (is_file and inner.kind is Kind.CONTENT):
+        if inner.kind is Kind.SECRET or (is_file and (inner.kind is Kind.CONTENT or KEY_NAME.search(inner.path.name))):
             return False
         if outer.kind is Kind.DATA and self._declared.get(inner.path) == FILES:
             return False
@@ -375,7 +376,8 @@ class BindSources:
     def _decide_file(self, path: Path, key: str, *, is_written: bool) -> Source:
         """Return what a single file becomes. It never gets the volume of a directory that once stood in for it."""
         volume = volume_for(key, shipped=True)
-        if SECRET_NAME.search(path.name) and not (is_written and self._history.exists(volume)):
+        is_declared_key = path in self._declared and KEY_NAME.search(path.name)
+        if SECRET_NAME.search(path.name) and not (is_written and (is_declared_key or self._history.exists(volume))):
             return Source(path, key, Kind.SECRET, is_file=True)
         return Source(path, key, Kind.SHIPPED if is_written else Kind.CONTENT, volume, is_file=True)
 

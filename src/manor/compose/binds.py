@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.compose.bind_sources import SECRET_NAME, BindSources, Kind, Source
+from manor.compose.bind_sources import KEY_NAME, SECRET_NAME, BindSources, Kind, Source
 from manor.compose.desktop_files import DESKTOP_FILES, without_desktop_files
 from manor.compose.git_files import tracked_files
 from manor.compose.mount_notices import setting_for, setting_for_path
@@ -163,7 +163,7 @@ class Binds:
             remedy = f"write {setting_for(FILES, source)} to ship them, or {setting_for(DATA, owner)} if that is right"
             service.hazard(key, f"{cause} are not shipped", remedy)
         elif owner.kind is Kind.SECRET and not mount.read_only:
-            service.warn(key, f"{shown} is shipped encrypted and read-only; add `:ro`")
+            self._explain_read_only_secret(key, source)
         elif owner.kind is Kind.SHIPPED and not mount.read_only and self._must_spread:
             cause = f"the replicas cannot share a node, so each would write to its own copy of {shown}"
             service.hazard(key, cause, "add `:ro`, or let them run on one node")
@@ -184,6 +184,18 @@ class Binds:
         elif owner.kind is not Kind.HOST and is_source_tree(service.spec.build, mount):
             cause = f"the Dockerfile does not copy all of it to {mount.target}"
             service.warn(key, f"{shown} is shipped with each release, because {cause}")
+
+    def _explain_read_only_secret(self, key: KeyPath, source: Source) -> None:
+        """Refuse a key, which a service may have to renew long after the deployment. Hardly any writes its .env."""
+        service = self._service
+        cause = f"{shown_path(source.path)} is shipped encrypted and read-only"
+        if not KEY_NAME.search(source.path.name):
+            service.warn(key, f"{cause}; add `:ro`")
+            return
+        remedy = "add `:ro` if it only reads it"
+        if not service.project.is_replaced(source.path):
+            remedy += f", or write {setting_for(FILES, source)} to ship it writable and unencrypted"
+        service.hazard(key, f"{cause}, so `{service.name}` could not renew it", remedy)
 
     @property
     def _must_spread(self) -> bool:
