@@ -931,6 +931,7 @@ export type ShippedUpdate = {
   databases?: Array<string>
   conflicts?: Array<string>
   unlisted?: number
+  missed?: Array<string>
   replaced_dir?: string | null
   left?: Array<string>
   left_count?: number

@@ -25,6 +25,8 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
         databases: those to which the release's changes were not applied.
         conflicts: files that both the release and the service have changed; the service's version stays.
         unlisted: how many more of those two kinds there are.
+        missed: the first skipped or left paths whose change has never reached the volume. Others may have been
+            installed for a job and then written to, or the release does not change them.
         replaced_dir: the directory on the node that has the files which were replaced or deleted.
         left: the first of the `left_count` files that stay although the release no longer has them. A prediction has
             no databases, and as many of the others as fit into `LEFT_BYTES_MAX`, so that one command can delete them.
@@ -35,6 +37,7 @@ class ShippedUpdate(msgspec.Struct, frozen=True, kw_only=True):
     databases: list[str] = []
     conflicts: list[str] = []
     unlisted: int = 0
+    missed: list[str] = []
     replaced_dir: str | None = None
     left: list[str] = []
     left_count: int = 0

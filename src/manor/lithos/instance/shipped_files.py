@@ -4,6 +4,7 @@ A three-way merge of what was shipped before, what is shipped now, and what the 
 
 - A file that the service has created or changed is never replaced or deleted.
 - A file that it has deleted stays deleted.
+- A replaced file keeps its mode and owner, unless the release changes the mode.
 - Once it has written anything, no file of an existing database is replaced, deleted or added,
 - a file that the checkout may merely lack is not deleted,
 - and every other file that is replaced or deleted is set aside.
@@ -56,7 +57,7 @@ Listing = dict[str, Entry]  # by relative path, parents first
 
 def list_tree(top: int) -> Listing:
     """Hash the directories, files and symlinks below a directory."""
-    entries = {path: _read_entry(top, path) for path, _ in walk_tree(top)}
+    entries = {path: read_entry(top, path) for path, _ in walk_tree(top)}
     return {path: entry for path, entry in sorted(entries.items()) if entry is not None}
 
 
@@ -123,7 +124,7 @@ class Comparison:
         removed = self._without_lacking([path for path in before if path not in wanted], before, wanted)
         protected = self._protect_databases([*removed, *changed], before, wanted)
         for path in (path for path in (*removed, *changed) if path not in protected):
-            present = _read_entry(self.target, path)
+            present = read_entry(self.target, path)
             if path not in wanted:
                 is_kept = present is not None and not _has_content(present, before[path])
             elif present is None:
@@ -155,7 +156,7 @@ class Comparison:
                 return fd is None and entry is None
             if entry.is_file and os.fstat(fd).st_size != entry.size:  # spares hashing a large database
                 return False
-        return _has_content(_read_entry(self.target, path), entry)
+        return _has_content(read_entry(self.target, path), entry)
 
     def _protect_databases(self, paths: list[str], before: Listing, wanted: Listing) -> set[str]:
         """Return the paths that belong to databases, and add those databases that the release would change."""
@@ -248,7 +249,7 @@ class Update(Comparison):
 
     def _remove(self, path: str, shipped: Entry, successor: Entry | None) -> None:
         with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
-            present = _read_entry(self.target, path)
+            present = read_entry(self.target, path)
             if parent is None or present is None:
                 return
             if not _has_content(present, shipped):
@@ -267,7 +268,7 @@ class Update(Comparison):
                 os.rmdir(posixpath.basename(path), dir_fd=parent)
 
     def _install(self, path: str, before: Entry | None, wanted: Entry, staged: Path) -> None:
-        present = _read_entry(self.target, path)
+        present = read_entry(self.target, path)
         if present is not None and present.kind == wanted.kind == "directory":
             return
         if self.is_written and wanted.is_same(present):  # the service may have it open
@@ -276,10 +277,27 @@ class Update(Comparison):
         with opened_path(self.target, posixpath.dirname(path) or ".") as parent:
             if is_replaceable and parent is not None and os.path.isdir(parent):
                 if present is not None:
+                    self._keep_attributes(path, before, wanted, staged)
                     self._set_aside(path, parent)
                 os.rename(staged, posixpath.basename(path), dst_dir_fd=parent)
             else:
                 self.kept.append(path)
+
+    def _keep_attributes(self, path: str, before: Entry | None, wanted: Entry, staged: Path) -> None:
+        """Give a staged file the mode and owner of the one that it replaces, which the service may have chosen.
+
+        That one has the release's changes to private modes already, from `change_privacy`.
+        """
+        if not wanted.is_file or (before is not None and before.kind != wanted.kind):
+            return
+        with opened_path(self.target, path) as fd:
+            if fd is None or not stat.S_ISREG((status := os.fstat(fd)).st_mode):
+                return
+        mode = status.st_mode
+        # Restored content may be from a release in which the file was not executable.
+        if before is None and wanted.kind == "executable":
+            mode |= (mode & 0o444) >> 2
+        _apply(staged, Attributes(mode, status.st_uid, status.st_gid))
 
     def _set_aside(self, path: str, parent: int) -> None:
         """Keep a file that is about to be replaced.
@@ -325,7 +343,7 @@ def _looks_untouched(shipped: Entry, status: os.stat_result) -> bool:
     return (status.st_size, status.st_mtime_ns) == (shipped.size, shipped.mtime_ns)
 
 
-def _read_entry(top: int, path: str) -> Entry | None:
+def read_entry(top: int, path: str) -> Entry | None:
     """Read a path's entry. Return None if it is missing, or is a socket, pipe or device."""
     with opened_path(top, path) as fd:
         if fd is None:

@@ -4,6 +4,7 @@ Each shipped directory has an extended attribute with short digests of its shipp
 carry it, and the service sees no extra file. A container can change it, which affects only that volume's updates.
 
 A tracked file has an attribute with a digest of what was shipped, so that a copy also knows that it is unchanged.
+A file with an edit of the service that a release has adopted has another, with the versions from before that edit.
 
 A listed entry that is missing was deleted by the service. In a directory with over 750 shipped entries, so was every
 entry that is missing when the volume arrives. Content without the attribute, such as a backup by an older release, gets
@@ -23,6 +24,7 @@ from manor.kernel.live_tree import opened_path
 
 _ATTRIBUTE: Final = "user.manor.shipped"
 _CONTENT_ATTRIBUTE: Final = "user.manor.content"
+_OUTDATED_ATTRIBUTE: Final = "user.manor.outdated"
 _LISTED: Final = b"1"  # the digests follow
 _TOO_MANY: Final = b"*"
 _DIGEST_BYTES: Final = 4
@@ -80,6 +82,19 @@ class ShippedMarks:
             if fd is not None and os.path.isfile(fd):
                 return os.getxattr(f"/proc/self/fd/{fd}", _CONTENT_ATTRIBUTE) == _content_digest(path, content)
         return False
+
+    def set_outdated(self, path: str, versions: Iterable[str]) -> None:
+        """Record the versions that must not replace a file."""
+        with contextlib.suppress(OSError), opened_path(self._top, path) as fd:
+            if fd is not None and os.path.isfile(fd):
+                os.setxattr(f"/proc/self/fd/{fd}", _OUTDATED_ATTRIBUTE, "".join(f"{one}," for one in versions).encode())
+
+    def outdated(self, path: str) -> list[str]:
+        with contextlib.suppress(OSError), opened_path(self._top, path) as fd:
+            if fd is not None and os.path.isfile(fd):
+                value = os.getxattr(f"/proc/self/fd/{fd}", _OUTDATED_ATTRIBUTE)
+                return value.decode(errors="replace").split(",")[:-1]
+        return []
 
     def _read(self, directory: str) -> bytes:
         with contextlib.suppress(OSError), opened_path(self._top, directory or ".") as fd:

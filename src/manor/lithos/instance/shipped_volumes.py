@@ -51,6 +51,7 @@ from manor.lithos.instance.shipped_files import (
     list_tree,
     mark_as_shipped,
 )
+from manor.lithos.instance.shipped_history import FileHistory, reconcile
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
@@ -100,6 +101,8 @@ class _Record(msgspec.Struct, kw_only=True):
     tracked: set[str] = set()  # those of `shipped` that were under version control
     left: Listing = {}  # see `Update`
     private: dict[str, Attributes] = {}  # likewise
+    history: dict[str, FileHistory] = {}
+    rewritten: set[str] = set()  # written to since a container that is gone, such as a job, brought its version
     is_updating: bool = False
     mount_points: set[str] = set()  # created by lithos, so not the service's writes
     users: list[_User] = []  # oldest first
@@ -182,8 +185,8 @@ class _ShippedVolume:
             if record.shipped and not record.is_updating and not ShippedMarks(top).exist():
                 mark_as_shipped(top, record.shipped)
 
-    def update(self, record: _Record, user: _User) -> ShippedUpdate:
-        """Install a container's files."""
+    def update(self, record: _Record, user: _User, *, is_undo: bool = False) -> ShippedUpdate:
+        """Install a container's files. `is_undo` says that they replace those of a newer container that is gone."""
         self.ensure_marks(record)
         now = datetime.now(UTC)
         replaced_dir = self.state / "replaced" / f"{now:%Y%m%dT%H%M%S.%fZ}"
@@ -191,11 +194,17 @@ class _ShippedVolume:
             closing_fd(open_inside(user.image, user.source, os.O_PATH | os.O_DIRECTORY)) as source,
             closing_fd(os.open(self.directory, os.O_PATH)) as target,
         ):
+            before, release = record.shipped, list_tree(source)
+            files, history, outdated = reconcile(target, record.history, before, release)
+            # An interrupted merge has installed files, which would pass for the service's edits.
+            if not record.is_updating:
+                record.history = history
             record.is_updating = True
             self.write(record)
             private = user.private_paths()
             left = (path for path in record.private if _has_path(target, path) and not _has_path(source, path))
             wanted = {path: record.private[path] for path in left} | private
+            wanted |= {path: one for path, one in record.private.items() if files.get(path) != release.get(path)}
             change_privacy(target, record.private, wanted)
             record.private = wanted
             top = os.fstat(target)
@@ -210,17 +219,27 @@ class _ShippedVolume:
                 removable=record.tracked if user.ships_checkout else None,
                 left=record.left,
                 private=private,
+                kept=outdated,
             )
-            record.shipped = update.run(record.shipped, list_tree(source))
+            record.shipped = update.run(before, files)
             newly_left = _newly_left(update, record)
+            undeleted = _without_databases(target, newly_left)
             record.tracked = user.tracked(record.shipped)
+            for path, known in record.history.items():
+                if known.outdated != ShippedMarks(target).outdated(path):
+                    ShippedMarks(target).set_outdated(path, known.outdated)
             for path in record.tracked:
                 ShippedMarks(target).add_content(path, record.shipped[path].content)
+        # Without a record, as after a restore, nothing tells what the release changes.
+        changed = (path for path in update.kept if before and _differs(before.get(path), release.get(path)))
+        missed = {*changed, *undeleted, *(update.databases if before else ())} - record.rewritten
+        record.rewritten = {*update.kept, *update.databases} if is_undo else set()
         record.left = update.left
         record.is_updating = False
         self.write(record)
         return replace(
             self.report(update, now),
+            missed=_first_paths(missed),
             replaced_dir=str(replaced_dir) if replaced_dir.exists() else None,
             left=_first_paths(newly_left),
             left_count=len(newly_left),
@@ -262,9 +281,9 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
                     if _has_path(target, path) and not marks.has_content(path, one.content)
                 }
             comparison = Comparison(target=target, is_written=True, removable=record.tracked, left=record.left)
+            wanted, _, comparison.kept = reconcile(target, record.history, before, wanted)
             comparison.predict(before, wanted)
-            databases = Databases(target)
-            left = _printable(path for path in _newly_left(comparison, record) if databases.containing(path) is None)
+            left = _printable(_without_databases(target, _newly_left(comparison, record)))
     sizes = itertools.accumulate(len(json.dumps(path)) for path in left)
     listed = [path for path, size in zip(left, sizes, strict=True) if size <= LEFT_BYTES_MAX]
     return replace(volume.report(comparison, datetime.now(UTC)), left=listed, left_count=len(left))
@@ -273,6 +292,15 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
 def _newly_left(comparison: Comparison, record: _Record) -> list[str]:
     """Return the files that stay in the volume although this release is the first to lack them."""
     return [path for path in comparison.left.keys() - record.left.keys() if _has_file(comparison.target, path)]
+
+
+def _without_databases(top: int, paths: Iterable[str]) -> list[str]:
+    databases = Databases(top)
+    return [path for path in paths if databases.containing(path) is None]
+
+
+def _differs(before: Entry | None, wanted: Entry | None) -> bool:
+    return wanted is None or not wanted.is_same(before)
 
 
 def _has_path(top: int, path: str) -> bool:
@@ -401,5 +429,5 @@ def _check(volume: _ShippedVolume) -> bool:
     volume.ensure_marks(record)
     if users and (users[-1] != record.users[-1] or record.is_updating):
         record.users = users
-        volume.update(record, users[-1])
+        volume.update(record, users[-1], is_undo=True)
     return bool(users)
