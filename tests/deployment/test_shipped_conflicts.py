@@ -8,9 +8,11 @@ import pytest
 
 from manor.deployment.plan.requests import Change
 from manor.deployment.plan.steps import Wanted
-from manor.deployment.shipped_conflicts import check_shipped_conflicts
+from manor.deployment.release import DeployFailed
+from manor.deployment.shipped_conflicts import check_shipped_conflicts, find_shipped_edits, verify_shipped_edits
 from manor.deployment.state import ProjectState
 from manor.http.client import ClientError
+from manor.lithos.formats.shipped_updates import ShippedUpdate
 from manor.lithos.instance.shipped_volumes import _ShippedVolume, _User, predict_update
 from manor.model.responses import RoleInfo
 from tests.compose.test_compiler import Compiled
@@ -21,6 +23,7 @@ from tests.vagga.oci_images import layer, write_layout
 
 COMPOSE = "services: {web: {image: 'oci:image', volumes: [./site:/www, ./app.ini:/etc/app.conf]}}"
 FILES = {"site/settings.php": b"on", "site/index.php": b"one", "site/a.db": b"a", "site/b.db": b"b", "app.ini": b"1"}
+FILES["site/late.php"] = b"one"
 
 
 @pytest.mark.system
@@ -41,10 +44,12 @@ def test_an_edit_of_a_file_that_the_service_has_changed_is_refused(project, monk
     def respond(_method, _path, body, _into):
         return [update for name, files in body.items() if (update := predict_update(volumes / name, files))]
 
-    def hazards(release, send=respond, existing=()):
+    def edits(release, existing=()):
         state = ProjectState(name="shop", release=first.spec, volumes=frozenset(existing))
-        change = Change(state, Wanted(release=release.spec), RoleInfo(nodes=["node1"]), release)
-        return [str(hazard) for hazard in check_shipped_conflicts(SimpleNamespace(send=send), [change])]
+        return find_shipped_edits([Change(state, Wanted(release=release.spec), RoleInfo(nodes=["node1"]), release)])
+
+    def hazards(release, send=respond, existing=()):
+        return [str(hazard) for hazard in check_shipped_conflicts(SimpleNamespace(send=send), edits(release, existing))]
 
     first = build(FILES | {".gitignore": b"b.db"})
     ((_, _, root, config),) = first.built(first.spec.daemons)
@@ -88,3 +93,23 @@ def test_an_edit_of_a_file_that_the_service_has_changed_is_refused(project, monk
     ]
     (copies["/www"] / "index.php").unlink()
     assert hazards(third) == [file, database]
+
+    # The service writes one more file after the check.
+    accepted = check_shipped_conflicts(SimpleNamespace(send=respond), edits(third))
+    write(copies["/www"], {"late.php": b"late"})
+    ((_, _, root, config),) = third.built(third.spec.daemons)
+    volume = _ShippedVolume(volumes / ".shipped" / config.volumes["/www"].name)
+    volume.keep_if_written(record := volume.read())
+    all_accepted = check_shipped_conflicts(SimpleNamespace(send=respond), edits(third))
+    update = volume.update(record, _User(files="", image=str(root), source=config.volumes["/www"].ship))
+    agent = SimpleNamespace(get=lambda *_: [update])
+    with pytest.raises(DeployFailed, match="the release is running") as failure:
+        verify_shipped_edits(agent, edits(third), accepted)
+    _, late = str(failure.value).splitlines()
+    assert "`manor cp ./site/late.php shop/web:/www/late.php`" in late
+    verify_shipped_edits(agent, edits(third), all_accepted)
+
+    # Its first write after the check also keeps a file that the user has deleted.
+    update = ShippedUpdate(volume=update.volume, at=0, left=["index.php"], left_count=1, missed=["index.php"])
+    with pytest.raises(DeployFailed, match=r"`manor exec shop/web rm /www/index\.php`"):
+        verify_shipped_edits(agent, edits(third), [])

@@ -30,7 +30,7 @@ from manor.deployment.queries import fetch_role
 from manor.deployment.read_ahead import read_projects_ahead
 from manor.deployment.release import BuiltRelease, Overtaken
 from manor.deployment.session import Session
-from manor.deployment.shipped_conflicts import check_shipped_conflicts
+from manor.deployment.shipped_conflicts import check_shipped_conflicts, find_shipped_edits, verify_shipped_edits
 from manor.findings import Finding
 from manor.model.overtaking import Checked
 
@@ -85,7 +85,9 @@ def _deploy(
         # Plan.
         changes = [_compare(connection, release, provenance, options) for release in releases]
         review.report(data.check_logins(changes))
-        review.report(check_shipped_conflicts(connection.agent, changes))
+        edits = find_shipped_edits(changes)
+        conflicts = check_shipped_conflicts(connection.agent, edits)
+        review.report(conflicts)
         plans = make_plans(connection, changes, options)
         if any(plan.release is not None for plan in plans):
             review.report(check_uncommitted(provenance))
@@ -108,6 +110,8 @@ def _deploy(
 
         # Verify.
         verify_plans(session, changes, plans, options)
+        if not (options.yes or options.no_follow):
+            verify_shipped_edits(connection.agent, edits, accepted=conflicts)
     summarize_first_deployments(session, changes, plans)
     return new_versions(plans)
 

@@ -1,16 +1,20 @@
 """Find the edits of a checkout that would not reach a service, because it has written to the same directory.
 
 A node never undoes what a service has written. So the nodes that have the files are asked before anything changes.
+The service may write after that, so their reports of the rollout are checked too.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 from urllib.parse import urlencode
+
+from msgspec.structs import replace
 
 from manor.compose.git_files import is_ignored
 from manor.compose.images import project_root
@@ -18,7 +22,7 @@ from manor.compose.parser.resolve import shown_path
 from manor.config.errors import visible
 from manor.deployment.assemble.image_files import files_below
 from manor.deployment.plan.requests import Change
-from manor.deployment.release import BuiltRelease
+from manor.deployment.release import BuiltRelease, DeployFailed
 from manor.findings import Finding, Severity
 from manor.http.client import Client, ClientError
 from manor.lithos.formats.container import DataVolume
@@ -52,17 +56,62 @@ class _Mount(NamedTuple):
         return str(self.mount_point / PurePosixPath(path).relative_to(self.volume.subpath or ""))
 
 
-def check_shipped_conflicts(agent: Client, changes: Sequence[Change]) -> Iterator[Finding]:
-    """Yield a hazard for each changed file that a node would skip."""
-    for change in changes:
-        if change.built is None or change.built.compose is None or not change.wanted.release:
-            continue
-        findings: list[Finding] = []
-        for volume, mounts in _changed_mounts(change.built, change.state.release).items():
-            pin = change.state.pins.get(f"{change.state.sandbox}/{volume}")
-            for node in change.role.nodes if pin is None else [pin.host]:
-                findings += _ask(agent, change, node, volume, mounts)
-        yield from dict.fromkeys(findings)
+class ShippedEdit(NamedTuple):
+    """A shipped volume that a deployment brings new files for."""
+
+    change: Change
+    volume: str
+    mounts: list[_Mount]
+
+
+def find_shipped_edits(changes: Sequence[Change]) -> list[ShippedEdit]:
+    return [
+        ShippedEdit(change, volume, mounts)
+        for change in changes
+        if change.built is not None and change.built.compose is not None and change.wanted.release
+        for volume, mounts in _changed_mounts(change.built, change.state.release).items()
+    ]
+
+
+def check_shipped_conflicts(agent: Client, edits: Sequence[ShippedEdit]) -> list[Finding]:
+    """Return a hazard for each changed file that a node would skip."""
+    findings: list[Finding] = []
+    for change, volume, mounts in edits:
+        for node in _nodes_with(change, volume):
+            findings += _ask(agent, change, node, volume, mounts)
+    return list(dict.fromkeys(findings))
+
+
+def verify_shipped_edits(agent: Client, edits: Sequence[ShippedEdit], accepted: Collection[Finding]) -> None:
+    """Raise DeployFailed if a rollout has skipped changes beyond the hazards that were accepted before it."""
+    findings: list[Finding] = []
+    for change, volume, mounts in edits:
+        from manor.deployment.execute.shipped_updates import fetch_shipped_updates  # few deployments have edits
+
+        assert change.built is not None and change.built.compose is not None
+        project, root = change.state.name, project_root(change.built.compose)
+        for node in _nodes_with(change, volume):
+            # The verifier has warned of a node that does not respond.
+            with contextlib.suppress(ClientError):
+                for update in fetch_shipped_updates(agent, project, node, change.built.begun):
+                    if update.volume == volume:
+                        findings += _describe(project, root, _only_missed(update, accepted), mounts)
+    if late := [str(finding) for finding in dict.fromkeys(findings) if finding not in accepted]:
+        summary = "the release is running, but without the changes below, which met a hazard after the check"
+        raise DeployFailed("\n".join([summary, *late]))
+
+
+def _only_missed(update: ShippedUpdate, accepted: Collection[Finding]) -> ShippedUpdate:
+    # One hazard stands for all lacking files, and the report of a rollout lists fewer, so the two cannot be compared.
+    left = [] if accepted else [path for path in update.left if path in update.missed]
+    databases = [path for path in update.databases if path in update.missed]
+    conflicts = [path for path in update.missed if path in update.conflicts]
+    return replace(update, databases=databases, conflicts=conflicts, unlisted=0, left=left, left_count=len(left))
+
+
+def _nodes_with(change: Change, volume: str) -> Sequence[str]:
+    pin = change.state.pins.get(f"{change.state.sandbox}/{volume}")
+    return change.role.nodes if pin is None else [pin.host]
 
 
 def _changed_mounts(release: BuiltRelease, running: ReleaseSpec) -> dict[str, list[_Mount]]:

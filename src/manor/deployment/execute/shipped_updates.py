@@ -18,13 +18,18 @@ from manor.lithos.formats.shipped_updates import ShippedUpdate
 _NODES_AT_ONCE: Final = 16
 
 
+def fetch_shipped_updates(agent: Client, name: str, node: str, since: float) -> list[ShippedUpdate]:
+    """Return a node's reports on a role since a time on the monotonic clock. Raises ClientError."""
+    query = urlencode({"node": node, "within_ms": math.ceil(1000 * (time.monotonic() - since))})
+    return agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
+
+
 def fetch_shipped_notices(agent: Client, name: str, since: float) -> list[str]:
     """Describe what a role's nodes have skipped or set aside since a time on the monotonic clock."""
 
     def fetch(node: str) -> list[str]:
-        query = urlencode({"node": node, "within_ms": math.ceil(1000 * (time.monotonic() - since))})
         try:
-            updates = agent.get(f"/v1/logs/shipped/{name}?{query}", list[ShippedUpdate])
+            updates = fetch_shipped_updates(agent, name, node, since)
         except ClientError as error:
             cause = visible(f"cannot tell whether {node} has skipped shipped files ({error})")
             return [warning_line(cause, "see `manor logs`", at=name)]
