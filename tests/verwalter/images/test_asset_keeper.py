@@ -28,6 +28,7 @@ class Node(Site):
         images = SimpleNamespace(place=lambda _: SimpleNamespace(image_dir=self.images))
         self.keeper = AssetKeeper(directory / "assets", alone, None, images, lambda: IPv4Network("127.0.0.0/24"))
         self.responses = {}
+        self.routes = None
         self.requested = []
 
     def respond(self, request):
@@ -39,7 +40,8 @@ class Node(Site):
         backends = {"a": {"entries": [sources[0].entry], "ready": ready}}
         service = {"sandbox": "shop", "number": 1, "backends": backends}
         role = {"asset_sources": {"web": msgspec.to_builtins(list(sources))}}
-        network = {"services": {"shop/web": service}, "ingress": msgspec.to_builtins(routes(self.port, {}))}
+        ingress = msgspec.to_builtins(self.routes or routes(self.port, {}))
+        network = {"services": {"shop/web": service}, "ingress": ingress}
         self.keeper.want(Schedule(json.loads(json.dumps({"roles": {"shop": role}, "network": network}))))
 
     async def until(self, is_met):
@@ -50,7 +52,7 @@ class Node(Site):
     async def follow(self, *sources, **options):
         self.want(*sources, **options)
         await self.until(lambda: self.keeper.digests.get("shop/web") == sources_digest(sources))
-        return {path: (self.served / path).read_text() for path in self.store.list_stored()}
+        return self.kept()
 
     def play(self, scenario):
         async def main():
@@ -107,7 +109,18 @@ def test_a_file_is_requested_again_after_an_outage_that_delays_no_update(node):
     async def scenario():
         assert await node.follow(replaced(first), second) == {}
         node.responses.clear()
-        await node.until(lambda: list(node.store.list_stored()) == ["static/one.js"])
+        await node.until(lambda: list(node.kept()) == ["static/one.js"])
+
+    node.play(scenario)
+
+
+def test_a_route_that_does_not_respond_holds_up_no_other(node):
+    first, second = node.release("v1", {"one.js": "1"}), node.release("v2", {})
+    node.respond = lambda request: (200 if request.headers["Host"] == "shop.test" else 503, {}, b"sent")
+
+    async def scenario():
+        node.routes = routes(node.port, {"domain": "down.test"}, {})
+        assert await node.follow(replaced(first), second) == {"static/one.js": "sent"}
 
     node.play(scenario)
 

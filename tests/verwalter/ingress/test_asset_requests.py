@@ -8,7 +8,7 @@ import pytest
 
 from manor.model.ingress.assets import UnservedAsset
 from manor.model.ingress.routes import declared_routes
-from manor.verwalter.ingress.asset_requests import find_unserved, request_asset
+from manor.verwalter.ingress.asset_requests import assign_paths, find_unserved, request_asset
 
 FILES = ["manifest.json", "b c.js", "a.css", "logo.png"]
 
@@ -62,24 +62,33 @@ def check(directory, otherwise=(404, "text/html"), **options):
 )
 def test_only_a_whole_and_plain_response_counts(headers, content):
     with serving(lambda _: (200, headers, b"text")) as port:
-        assert request_asset("127.0.0.1", "shop/web", routes(port, {}), "a.js").content == content
+        assert request_asset("127.0.0.1", routes(port, {})[0], "a.js").content == content
 
 
-def test_a_file_is_requested_only_in_a_way_that_a_visitor_has():
+def test_a_file_is_requested_on_each_route_that_leads_to_it():
+    own = routes(80, {}, {"path": "/v2", "strip-path": True}, {"path": "/old", "redirect": "a.test"})
+    own += routes(80, {"domain": "staff.test", "path": "/api"})
+    both = [*own, *routes(80, {"path": "/api"}, service="shop/api")]
+    assigned = assign_paths("shop/web", both, ["a.js", "api/b.js", "old/c.js"])
+    assert {route.address: paths for route, paths in assigned.items()} == {
+        "shop.test": ["a.js"],
+        "shop.test/v2": ["a.js", "api/b.js", "old/c.js"],
+        "staff.test/api": ["api/b.js"],
+    }
+
+
+def test_one_virtual_host_with_the_files_is_enough():
     def respond(request):
-        is_open = request.headers["Host"] == "staff.test" or not request.headers["X-Forwarded-For"]
-        return 200 if is_open or request.path == "/api/a.js" else 404, {}, b"private"
+        return 200 if request.headers["Host"] == "staff.test" else 404, {}, b"text"
 
-    with serving(respond) as port, serving(respond) as other_port:
-        staff = {"domain": "staff.test", "port": other_port, "allow": ["192.0.2.1"]}
+    with serving(respond) as port:
 
-        def get(path, *entries):
-            both = [*routes(port, *entries), *routes(port, {"path": "/api"}, service="shop/api")]
-            return request_asset("127.0.0.1", "shop/web", both, path)
+        def find(*entries):
+            return find_unserved("127.0.0.1", "shop/web", routes(port, *entries), ["a.js"])
 
-        assert get("a.js", staff) == (200, b"private")
-        assert get("a.js", staff, {}) == (404, None)
-        assert get("api/a.js", {}) == (None, None)
+        assert find({}, {"domain": "staff.test", "allow": ["192.0.2.1"]}) is None
+        assert find({}, {"domain": "guest.test"}) == UnservedAsset("web", "/a.js", 404)
+        assert find({"domain": "*.test"}) is None
 
 
 def test_one_file_at_the_path_is_enough():

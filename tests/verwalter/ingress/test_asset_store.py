@@ -9,10 +9,12 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.delivery.layers import LAYER_FILE, LayerFile
 from manor.model.ingress import assets
-from manor.model.ingress.assets import AssetSource, parse_assets
+from manor.model.ingress.assets import AssetSource, parse_assets, route_directory
+from manor.model.ingress.routes import parse_domain
 from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, list_assets
 
 DAY_S = 86_400
+ROUTE = route_directory(parse_domain("shop.test:80"))
 
 
 class Site:
@@ -33,9 +35,13 @@ class Site:
         self.store.follow(sources)
         for source in sources:
             for path in list_assets(self.images, source):
-                self.store.collect(source, path, (self.images / source.image / "app" / path).read_bytes())
+                content = (self.images / source.image / "app" / path).read_bytes()
+                self.store.collect(source, f"{ROUTE}/{path}", content)
         self.store.settle()
-        return {path: (self.served / path).read_text() for path in self.store.list_stored()}
+        return self.kept()
+
+    def kept(self):
+        return {path.removeprefix(f"{ROUTE}/"): (self.served / path).read_text() for path in self.store.list_stored()}
 
     def age(self, days):
         for file in {path.stat().st_ino: path for path in self.served.parent.rglob("*.js")}.values():
@@ -77,7 +83,7 @@ def test_a_file_stays_for_a_week_after_its_release_whatever_becomes_of_the_image
     site.run(replaced(first), second)
     site.age(30)
     site.store.settle()
-    assert list(site.store.list_stored()) == ["static/one.js"], "a canary may take any time"
+    assert list(site.kept()) == ["static/one.js"], "a canary may take any time"
     (site.images / "v1").rename(site.images / "gone")
     site.run(second)
     site.store = AssetStore(site.served)
@@ -110,6 +116,18 @@ def test_the_oldest_files_go_first_and_too_large_a_release_is_refused(site, monk
         site.run(site.release("large", {"a.js": "too long"}))
 
 
+def test_routes_that_got_the_same_file_count_once_against_the_limit(site, monkeypatch):
+    monkeypatch.setattr(assets, "SERVICE_BYTES_MAX", 8)
+    first = site.release("v1", {})
+    site.store.follow([first])
+    sent = {"a/x.js": b"same", "b/x.js": b"same", "c/x.js": b"else"}
+    assert [site.store.collect(first, path, content, 4) for path, content in sent.items()] == [4, 0, 4]
+    site.store.collect(first, "d/x.js", b"large", 4)
+    site.store.follow([site.release("v2", {})])
+    site.store.add("e/x.js", b"same", time.time())
+    assert site.run(site.release("v2", {})) == {"a/x.js": "same", "b/x.js": "same", "c/x.js": "else", "e/x.js": "same"}
+
+
 def test_neither_links_nor_pages_nor_hidden_files_are_requested(site, tmp_path):
     first = site.release("v1", {"a.js": "", "index.php": "", "index.html": "", ".vite/manifest.json": ""})
     (site.images / "v1/app/secrets.json").write_text("secret")
@@ -136,7 +154,7 @@ def test_layers_are_merged(site):
 def test_another_node_adds_only_current_assets_that_no_running_release_has(site):
     site.run(site.release("v1", {"one.js": "1"}))
     now = StoredAsset(time.time(), 1)
-    offered = dict.fromkeys(["static/one.js", "static/zero.js", "../other/a.js", "/etc/a.js"], now)
+    offered = dict.fromkeys([f"{ROUTE}/static/one.js", "static/zero.js", "../other/a.js", "/etc/a.js"], now)
     offered["static/expired.js"] = StoredAsset(time.time() - 8 * DAY_S, 1)
     assert site.store.find_missing(offered) == ["static/zero.js"]
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from manor.model.ingress.assets import route_directory
 from manor.model.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.request_files import RequestFiles
 from tests.lithos.machine import PATIENCE_S
@@ -79,9 +80,10 @@ class Site:
         self.ingress.callback(server.shutdown)
 
     def keep(self, path, service="shop/web"):
-        file = self.files.assets / service / path
-        file.parent.mkdir(parents=True, exist_ok=True)
-        file.write_bytes(SCRIPT)
+        for route in ROUTES:
+            file = self.files.assets / service / route_directory(route) / path
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_bytes(SCRIPT)
 
     def send(self, path, method="GET", body=None, host="shop.test", **headers):
         with contextlib.closing(http.client.HTTPConnection(host, timeout=PATIENCE_S)) as connection:

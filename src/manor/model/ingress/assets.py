@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import zlib
 from collections.abc import Collection, Mapping, Sequence
@@ -105,6 +106,17 @@ def is_asset(path: str, size: int) -> bool:
     """Return whether a relative path is one that the ingress may serve. A hidden file is not."""
     is_visible = path.isprintable() and all(name and name[0] != "." for name in path.split("/"))
     return is_visible and path.lower().endswith(_SUFFIXES) and size <= FILE_BYTES_MAX
+
+
+def keeps_assets(route: Route) -> bool:
+    """Return whether a route has a single host. A response for one host says nothing about those for others."""
+    return route.domain is not None and not route.is_wildcard
+
+
+def route_directory(route: Route) -> str:
+    """Return the directory of a service's store with what it has sent for this route. No other route reads it."""
+    strips_path = route.options is not None and route.options.strip_path
+    return hashlib.sha256(f"{route.address} {strips_path}".encode()).hexdigest()[:16]
 
 
 def find_excess(sizes: Collection[int]) -> str | None:

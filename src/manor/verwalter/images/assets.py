@@ -22,13 +22,20 @@ from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.kernel.timed_wait import wait_at_most
 from manor.model.ingress import routes as ingress
-from manor.model.ingress.assets import SERVICE_BYTES_MAX, AssetSource, UnservedAsset, sources_digest
-from manor.model.ingress.status import IngressFault, routes_digest
+from manor.model.ingress.assets import (
+    SERVICE_BYTES_MAX,
+    AssetSource,
+    UnservedAsset,
+    keeps_assets,
+    route_directory,
+    sources_digest,
+)
+from manor.model.ingress.status import IngressFault
 from manor.model.schedule_parts import Schedule, ServicePart
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.ingress.asset_requests import find_unserved, request_asset
+from manor.verwalter.ingress.asset_requests import assign_paths, find_unserved, request_asset
 from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image, list_assets
 
 _RETRY_S: Final = 2.0
@@ -56,9 +63,9 @@ class _Wanted(msgspec.Struct, frozen=True):
 
 
 class _Collection(msgspec.Struct):
-    """What is left to request from a release, and how many more bytes it may send."""
+    """What is left to request from a release on each route, and how many more bytes it may send."""
 
-    paths: deque[str]
+    paths: dict[ingress.Route, deque[str]]
     room: int = SERVICE_BYTES_MAX // 2
 
 
@@ -179,21 +186,25 @@ class AssetKeeper:
 
     async def _collect(self, name: str, service: _Service) -> None:
         """Request the assets of a service's releases while they are ready, until cancelled."""
-        collections: dict[tuple[str, str, int], _Collection] = {}
+        collections: dict[tuple[str, str, tuple[ingress.Route, ...]], _Collection] = {}
         backoff_s = _RETRY_S / 4
         while True:
             service.changed.clear()
             sources = service.store.sources
-            routes = routes_digest(_routes_of(self._schedule, name))
-            keys = {source: (source.entry, source.image, routes) for source in sources}
+            routes = _routes_of(self._schedule, name)
+            keys = {source: (source.entry, source.image, tuple(routes)) for source in sources}
             collections = {key: collections[key] for key in collections.keys() & keys.values()}
             fault = None
             for source in sorted(sources, key=lambda source: source.fate == "stays"):
                 try:
                     if keys[source] not in collections and (paths := await self._list(service, source)) is not None:
-                        collections[keys[source]] = _Collection(deque(paths))
-                    if keys[source] in collections:
-                        await self._request_all(name, service, source, collections[keys[source]])
+                        assigned = await in_delivery_thread(assign_paths, name, routes, paths)
+                        queues = {route: deque(own) for route, own in assigned.items() if keeps_assets(route)}
+                        collections[keys[source]] = _Collection(queues)
+                    if (collection := collections.get(keys[source])) is not None:
+                        for route in collection.paths:
+                            if sources is service.store.sources:
+                                await self._request_all(service, source, collection, route)
                 except _FAILURES as error:
                     fault = _describe(name, error)
                 if source.fate == "replaced" and sources is service.store.sources:
@@ -202,7 +213,7 @@ class AssetKeeper:
             if fault != service.collector_fault:
                 service.collector_fault = fault
                 self.on_change()
-            is_done = all(key in collections and not collections[key].paths for key in keys.values())
+            is_done = all(key in collections and not any(collections[key].paths.values()) for key in keys.values())
             await wait_at_most(service.changed, None if is_done else backoff_s)
             backoff_s = _RETRY_S / 4 if service.changed.is_set() else min(2 * backoff_s, _BACKOFF_MAX_S)
 
@@ -213,25 +224,28 @@ class AssetKeeper:
             return None
         return await in_delivery_thread(list_assets, place.image_dir, source)
 
-    async def _request_all(self, name: str, service: _Service, source: AssetSource, collection: _Collection) -> None:
-        """Stop early if the release does not respond, or if the releases change."""
-        sources, virtual_ips = service.store.sources, None
-        while collection.paths and service.wanted and (number := _ready_number(service.wanted.service, source.entry)):
+    async def _request_all(
+        self, service: _Service, source: AssetSource, collection: _Collection, route: ingress.Route
+    ) -> None:
+        """Stop early if the release does not respond on this route, or if the releases change."""
+        sources, virtual_ips, paths = service.store.sources, None, collection.paths[route]
+        while paths and service.wanted and (number := _ready_number(service.wanted.service, source.entry)):
             virtual_ips = virtual_ips or self._virtual_ips()
-            path = collection.paths[0]
             response = await asyncio.get_running_loop().run_in_executor(
-                _REQUEST_THREADS, request_asset, str(virtual_ips[number]), name, _routes_of(self._schedule, name), path
+                _REQUEST_THREADS, request_asset, str(virtual_ips[number]), route, paths[0]
             )
             if response.is_temporary:
-                collection.paths.rotate(-1)
+                paths.rotate(-1)
                 return
             async with service.lock:
                 if not service.is_applied or service.store.sources is not sources or source not in sources:
                     return
-                if response.content is not None and len(response.content) <= collection.room:
-                    await in_delivery_thread(service.store.collect, source, path, response.content)
-                    collection.room -= len(response.content)
-                collection.paths.popleft()
+                if response.content is not None:
+                    path = f"{route_directory(route)}/{paths[0]}"
+                    collection.room -= await in_delivery_thread(
+                        service.store.collect, source, path, response.content, collection.room
+                    )
+                paths.popleft()
 
     async def _keep_up(self) -> None:
         while True:

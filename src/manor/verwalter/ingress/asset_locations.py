@@ -44,6 +44,7 @@ class AssetRoute(NamedTuple):
 
     number: int
     service: str
+    directory: str
     options: RouteOptions
     url_path: str
     log: str
@@ -89,7 +90,7 @@ def asset_locations(route: AssetRoute, files: RequestFiles) -> Iterator[str]:
         yield location(name, route.log, route.shared, QUIET, ask, go_on)
         yield f"location = {path} {{ internal; {route.shared} {_END_PROBE} {to_subject} }}"
 
-    one, store, path = f"@one{route.number}", files.assets / route.service, _path_of(route.options)
+    one, store, path = f"@one{route.number}", files.assets / route.service / route.directory, _path_of(route.options)
     if route.to_releases:
         overlap = jump_if(f'-f "{files.overlap_of(route.service)}"', 418, f"@first_probe{route.number}")
         yield location("asset", overlap, f"error_page 419 = {one}; return 419;")

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import socket
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from manor.model.ingress.assets import FILE_BYTES_MAX, UnservedAsset
+from manor.model.ingress.assets import FILE_BYTES_MAX, UnservedAsset, keeps_assets
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.probes import root_page
@@ -24,9 +24,9 @@ _VISITOR: Final = "203.0.113.1"
 
 
 class AssetResponse(NamedTuple):
-    """`status` is 0 without a whole response, and None if no route leads to the path."""
+    """`status` is 0 without a whole response."""
 
-    status: int | None
+    status: int
     content: bytes | None = None
 
     @property
@@ -34,49 +34,53 @@ class AssetResponse(NamedTuple):
         return self.status in (0, 429, 502, 503, 504)
 
 
-def request_asset(address: str, service: str, routes: Sequence[Route], path: str) -> AssetResponse:
-    """Return the response with the file, or else one without. `routes` are the role's; `path` is a service's own."""
-    response = AssetResponse(None)
-    for route in _find_routes(service, routes, f"/{path}"):
-        response = _get(address, route, path, is_tls=route.scheme == "https")
-        if route.scheme is None and response.status in (0, 400):
-            over_tls = _get(address, route, path, is_tls=True)
-            response = over_tls if over_tls.status else response
-        if response.content is not None:
-            break
+def request_asset(address: str, route: Route, path: str) -> AssetResponse:
+    """Return the response to a request on a route. `path` is the service's own."""
+    response = _get(address, route, path, is_tls=route.scheme == "https")
+    if route.scheme is None and response.status in (0, 400):
+        over_tls = _get(address, route, path, is_tls=True)
+        return over_tls if over_tls.status else response
     return response
 
 
+def assign_paths(service: str, routes: Sequence[Route], paths: Sequence[str]) -> dict[Route, list[str]]:
+    """Return the paths that visitors reach on each route of a service. `routes` are those of its whole role."""
+    http_routes = [route for route in routes if route.is_http]
+    assigned = {}
+    for route in http_routes:
+        options = route.options or RouteOptions()
+        if route.service == service and not options.redirect:
+            rivals = [other.options or RouteOptions() for other in http_routes if other.domain == route.domain]
+            rivals.sort(key=lambda rival: rival.specificity, reverse=True)
+            prefix = options.path.rstrip("/") if options.strip_path else ""
+            if own := [path for path in paths if _first_to_take(rivals, f"{prefix}/{path}") == options]:
+                assigned[route] = own
+    return assigned
+
+
 def find_unserved(address: str, service: str, routes: Sequence[Route], paths: Iterable[str]) -> UnservedAsset | None:
-    """Return an asset unless the service sends one of those that are tried."""
+    """Return an asset unless the service sends one of those that are tried, on any of its routes."""
+    daemon = service.partition("/")[2]
+    ordered = sorted(paths, key=lambda path: (not path.endswith((".js", ".css")), path))
+    assigned = assign_paths(service, routes, ordered)
+    if not assigned:
+        return UnservedAsset(daemon, quote(f"/{ordered[0]}"), None) if ordered else None
     unserved = []
-    for path in sorted(paths, key=lambda path: (not path.endswith((".js", ".css")), path))[:_FILES_TRIED]:
-        response = request_asset(address, service, routes, path)
-        if response.content is not None:
-            return None
-        unserved.append(UnservedAsset(service.partition("/")[2], quote(f"/{path}"), response.status))
+    for route, own in assigned.items():
+        for path in own[:_FILES_TRIED]:
+            response = request_asset(address, route, path)
+            if response.content is not None:
+                return None
+            # A route with many hosts may have the file on another one.
+            if keeps_assets(route):
+                unserved.append(UnservedAsset(daemon, quote(f"/{path}"), response.status))
+            if not response.status:
+                break
     return min(unserved, key=lambda asset: asset.is_certain, default=None)
 
 
-def _find_routes(service: str, routes: Sequence[Route], path: str) -> Iterator[Route]:
-    """Yield a route for each port on which visitors reach a path of the service.
-
-    If any of them is open, the protected ones are left out: the open one would serve what only they have.
-    """
-    http_routes = [route for route in routes if route.is_http]
-    found: dict[int, Route] = {}
-    for route in sorted(http_routes, key=lambda route: route.is_protected):
-        options = route.options or RouteOptions()
-        if route.service != service or route.target in found or options.redirect:
-            continue
-        if route.is_protected and not all(other.is_protected for other in found.values()):
-            return
-        public_path = options.path.rstrip("/") + path if options.strip_path else path
-        rivals = (other.options or RouteOptions() for other in http_routes if other.domain == route.domain)
-        taking = (rival for rival in rivals if rival.takes(public_path))
-        if max(taking, key=lambda rival: rival.specificity, default=None) == options:
-            found[route.target] = route
-            yield route
+def _first_to_take(rivals: Iterable[RouteOptions], path: str) -> RouteOptions | None:
+    return next((rival for rival in rivals if rival.takes(path)), None)
 
 
 def _get(address: str, route: Route, path: str, *, is_tls: bool) -> AssetResponse:
@@ -85,6 +89,8 @@ def _get(address: str, route: Route, path: str, *, is_tls: bool) -> AssetRespons
     page = root_page(route)
     headers = {"Host": page.host, "X-Forwarded-Host": page.host, "X-Forwarded-Proto": page.scheme}
     headers |= {"X-Forwarded-For": _VISITOR, "X-Real-IP": _VISITOR, "User-Agent": "manor-probe", "Accept": "*/*"}
+    if route.options and route.options.strip_path:
+        headers["X-Forwarded-Prefix"] = route.options.path.rstrip("/")
     deadline = time.monotonic() + _TRANSFER_S
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException), contextlib.ExitStack() as opened:
         connection = opened.enter_context(contextlib.closing(http.client.HTTPConnection(page.host)))

@@ -2,6 +2,7 @@
 
 A running release's files are collected in a directory of its own. When an update replaces the release, they are linked
 into the directory from which nginx serves what the service lacks. A file's time is when its release last ran.
+Each route has a directory of its own in both. Routes that got the same content for a path share one file by hard links.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class _Record(msgspec.Struct):
 
 
 class AssetStore:
-    """Paths are those of URLs, without the first slash. Methods block, and raise OSError."""
+    """A path is a `route_directory` and the path of a URL. Methods block, and raise OSError."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -65,7 +66,7 @@ class AssetStore:
             if (collection := self._collection_of(source)) not in running:
                 for path in filter(source.outlives, _list_files(collection)):
                     os.utime(collection / path)
-                    self._link(collection, path)
+                    _store(self._directory, path, collection / path)
                 remove_tree(collection)
         for source in sources:
             for path in _list_files(self._collection_of(source)):
@@ -74,10 +75,16 @@ class AssetStore:
         write_whole(self._record, msgspec.json.encode(_Record(list(sources))), durable=True)
         self.sources = list(sources)
 
-    def collect(self, source: AssetSource, path: str, content: bytes) -> None:
-        """Store a file that one of `sources` has sent."""
-        write_whole(_clear_way(self._collection_of(source), path), content)
+    def collect(self, source: AssetSource, path: str, content: bytes, room: int = assets.FILE_BYTES_MAX) -> int:
+        """Store a file that one of `sources` has sent, unless it needs more than `room`. Return the bytes it took."""
+        collection = self._collection_of(source)
+        twin = _find_twin(collection, path, content)
+        size = 0 if twin else len(content)
+        if size > room:
+            return 0
+        _store(collection, path, twin or content)
         self._publish(source, path, is_alone=len(self.sources) == 1)
+        return size
 
     def _publish(self, source: AssetSource, path: str, *, is_alone: bool) -> None:
         """Serve a running release's file if the release is leaving.
@@ -85,36 +92,29 @@ class AssetStore:
         The file of a release that runs alone takes the place of a kept one, so nginx need not probe the service for it.
         """
         if source.fate != "stays" and source.outlives(path):
-            self._link(self._collection_of(source), path)
+            _store(self._directory, path, self._collection_of(source) / path)
         elif source.fate != "stays" or is_alone:
             with contextlib.suppress(FileNotFoundError, NotADirectoryError, IsADirectoryError):
                 (self._directory / path).unlink()
 
-    def _link(self, collection: Path, path: str) -> None:
-        file = _clear_way(self._directory, path)
-        beside = file.with_name(f"{UNFINISHED}link")
-        beside.unlink(missing_ok=True)
-        if not (file.exists() and file.samefile(collection / path)):
-            os.link(collection / path, beside)
-            beside.rename(file)
-
     def _collection_of(self, source: AssetSource) -> Path:
         return self._collections / hashlib.sha256(f"{source.entry} {source.image}".encode()).hexdigest()[:16]
 
-    def _list_collected(self) -> dict[str, StoredAsset]:
-        collections = map(self._collection_of, self.sources)
-        return {path: asset for collection in collections for path, asset in _list_files(collection).items()}
-
     def settle(self) -> None:
         """Delete what has expired, and the oldest files beyond the limit. Then store the rest durably."""
-        collected = self._list_collected()
+        collected = {path: root for root in map(self._collection_of, self.sources) for path in _list_files(root)}
         kept = {path: asset for path, asset in self.list_stored().items() if path not in collected}
         expired_before = settled_time() - _KEPT_S
-        total = sum(asset.size for asset in collected.values())
-        for count, path in enumerate(sorted(kept, key=kept.__getitem__, reverse=True), len(collected) + 1):
-            total += kept[path].size
-            is_excess = total > assets.SERVICE_BYTES_MAX or count > assets.SERVICE_FILES_MAX
-            if is_excess or kept[path].used_at < expired_before:
+        statuses = ((root / path).stat() for path, root in collected.items())
+        sizes = {status.st_ino: status.st_size for status in statuses}
+        total, fitting = sum(sizes.values()), set(sizes)
+        for path in sorted(kept, key=kept.__getitem__, reverse=True):
+            if (inode := (self._directory / path).stat().st_ino) not in sizes:
+                sizes[inode] = kept[path].size
+                total += kept[path].size
+                if total <= assets.SERVICE_BYTES_MAX and len(sizes) <= assets.SERVICE_FILES_MAX:
+                    fitting.add(inode)
+            if inode not in fitting or kept[path].used_at < expired_before:
                 (self._directory / path).unlink()
         for directory, _, _ in os.walk(self._directory, topdown=False):
             with contextlib.suppress(OSError):  # it is not empty
@@ -148,8 +148,9 @@ class AssetStore:
 
     def add(self, path: str, content: bytes, used_at: float) -> None:
         """Store a file that `find_missing` has named."""
-        write_whole(_clear_way(self._directory, path), content)
-        os.utime(self._directory / path, (time.time(), used_at))
+        twin = _find_twin(self._directory, path, content)
+        _store(self._directory, path, twin or content)
+        os.utime(self._directory / path, (time.time(), max(used_at, twin.stat().st_mtime) if twin else used_at))
 
 
 def _list_files(root: Path) -> dict[str, StoredAsset]:
@@ -160,6 +161,25 @@ def _list_files(root: Path) -> dict[str, StoredAsset]:
                 status = file.stat()
                 found[str(file.relative_to(root))] = StoredAsset(status.st_mtime, status.st_size)
     return found
+
+
+def _find_twin(root: Path, path: str, content: bytes) -> Path | None:
+    """Return the file that any route has for the same URL path, if it has this content."""
+    files = (directory / path.partition("/")[2] for directory in root.glob("*"))
+    same_size = (file for file in files if file.is_file() and file.stat().st_size == len(content))
+    return next((file for file in same_size if file.read_bytes() == content), None)
+
+
+def _store(root: Path, path: str, content: bytes | Path) -> None:
+    """Write a file, or link an existing one, in one step."""
+    file = _clear_way(root, path)
+    if isinstance(content, bytes):
+        write_whole(file, content)
+    elif not (file.exists() and file.samefile(content)):
+        beside = file.with_name(f"{UNFINISHED}link")
+        beside.unlink(missing_ok=True)
+        os.link(content, beside)
+        beside.rename(file)
 
 
 def _clear_way(root: Path, path: str) -> Path:
