@@ -25,10 +25,17 @@ ended = []
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_POST(self):
         status, text = 413, "too large"
-        if self.path == "/stall":
+        if self.path in ("/progress", "/echo"):
+            self.wfile.write(b"HTTP/1.1 200 OK\\r\\n\\r\\n")
+            digest = hashlib.sha256()
+            for part in self.parts():
+                digest.update(part)
+                self.wfile.write(b"." * len(part) if self.path == "/echo" else b".")
+            return self.wfile.write(digest.hexdigest().encode())
+        if self.path.startswith("/stall"):
             closing = select.poll()
             closing.register(self.connection, select.POLLRDHUP)
-            self.wfile.write(b"HTTP/1.1 401 No\\r\\nContent-Length: 0\\r\\n\\r\\n")
+            self.wfile.write(b"HTTP/1.1 %s X\\r\\nContent-Length: 0\\r\\n\\r\\n" % self.path[-3:].encode())
             return ended.append(closing.poll())
         if self.path != "/refuse":
             body = self.rfile.read(int(self.headers["Content-Length"] or 0))
@@ -38,6 +45,13 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.rfile.close()
         self.connection.close()
     do_GET = do_POST
+    def parts(self):
+        left = int(self.headers["Content-Length"] or 0)
+        while left and (part := self.rfile.read(min(left, 65536))):
+            left -= len(part)
+            yield part
+        while self.headers["Transfer-Encoding"] and (size := int(self.rfile.readline(), 16)):
+            yield self.rfile.read(size + 2)[:-2]
 http.server.ThreadingHTTPServer(("127.0.0.2", 8000), Handler).serve_forever()
 """
 BODY = random.Random(1).randbytes(5_000_000)
@@ -71,12 +85,21 @@ def test_an_upload_to_a_service_without_instances_gets_the_usual_page(ingress):
     assert ingress.request("shop.test", "/down", body=BODY) == ingress.request("shop.test", "/down")
 
 
-def test_a_server_that_never_reads_the_body_does_not_hold_the_connection(ingress):
+@pytest.mark.parametrize("headers", [{}, {"Transfer-Encoding": "chunked"}])
+@pytest.mark.parametrize(("path", "body"), [("/progress", BODY * 4), ("/echo", BODY)], ids=["progress", "echo"])
+def test_an_upload_arrives_whole_after_its_response_has_started(ingress, path, body, headers):
+    sent = b"%x\r\n%s\r\n0\r\n\r\n" % (len(body), body) if headers else body
+    status, text = ingress.request("shop.test", path, body=sent, headers=headers)
+    assert (status, text.lstrip(".")) == (200, hashlib.sha256(body).hexdigest())
+
+
+@pytest.mark.parametrize("status", [401, 200])
+def test_a_server_that_never_reads_the_body_does_not_hold_the_connection(ingress, status):
     def connections():
         command = ["ss", "-Htn", "state", "established", "dst", "127.0.0.2:8000"]
         return ingress.network.call(subprocess.check_output, command)
 
-    assert ingress.request("shop.test", "/stall", body=BODY * 4)[0] == 401
+    assert ingress.request("shop.test", f"/stall/{status}", body=BODY * 4)[0] == status
     wait_until(lambda: not connections())
 
 
