@@ -28,6 +28,7 @@ services:
     deploy:
       update_config: { order: start-first }  # two releases can share the uploads
     x-manor:
+      domains: ["${DOMAIN:?set it in .env}"]
       assets: /app/.next/static:/_next/static
 
   worker:
