@@ -19,7 +19,7 @@ services:
   web:
     <<: *app
     ports:
-      - "80:3000"
+      - "127.0.0.1:3000:3000"
     volumes:
       - uploads:/app/uploads
     healthcheck:
