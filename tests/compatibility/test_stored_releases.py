@@ -30,6 +30,7 @@ from manor.verwalter.default_sandbox import DefaultSandbox
 RECORDED = Path(__file__).with_name("stored_releases")
 ORIGIN = re.compile(r"^origin:\n(  .*\n)*", re.MULTILINE)  # no part of the content, so it may gain fields
 STOPS_ON_ERROR = "    stops_on_error: true\n"  # no part of the content either
+LAYER_FIELDS = re.compile(r"^    (container_digest|layer_key): .*\n", re.MULTILINE)  # nor are these
 
 COMPOSE = """
 name: shop
@@ -205,7 +206,7 @@ def test_a_project_gives_the_recorded_release(node, name):
     if earlier := PROJECTS[name][1]:
         node.publish("v1", recorded(earlier))
     deploy_as_v2(name)
-    published = node.releases.text("shop", "v2").decode()
+    published = LAYER_FIELDS.sub("", node.releases.text("shop", "v2").decode())
     assert published.count(STOPS_ON_ERROR) == (2 if name == "compose" else 0)
     assert ORIGIN.sub("", published).replace(STOPS_ON_ERROR, "") == ORIGIN.sub("", recorded(name).decode())
     origin = check_metadata(recorded(name), name)["origin"]
@@ -222,3 +223,11 @@ def test_an_unchanged_project_is_not_deployed_again(node, name, capsys):
     deploy_as_v2(name)
     assert node.version == "v1"
     assert "nothing has changed" in capsys.readouterr().out
+
+
+def test_a_service_keeps_the_layers_of_a_stored_release_when_its_neighbor_changes(node):
+    node.publish("v1", recorded("compose"))
+    write_files(Path(), COMPOSE_FILES | {"compose.yaml": COMPOSE.replace("/data/pg", "/data/pg, A: b")})
+    assert cli.main(["deploy", "--no-follow", "--yes", "--version", "v2"]) == 0
+    daemons = node.releases.metadata("shop", "v2")["daemons"]
+    assert {name for name, daemon in daemons.items() if "layer_key" in daemon} == {"db"}

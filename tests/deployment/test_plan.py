@@ -277,6 +277,17 @@ def test_a_shipped_directory_is_handed_over_only_where_the_scheduler_binds_it(ho
     assert [step.order for step in plan.services] == [order, order]
 
 
+@pytest.mark.parametrize(("key", "order"), [("same", Order.STOP_FIRST), ("other", Order.OVERLAP)])
+def test_a_service_that_hands_its_layers_over_stops_first(key, order):
+    def release(image, layer_key):
+        web = {"image": image, "config": "/config/service.yaml", "layer_key": layer_key}
+        return ReleaseSpec.read({"daemons": {"web": web}, "role": {"daemons": {"web": {"listen": [80]}}}})
+
+    state = ProjectState(name="shop", version="v1", release=release("shop-web.1", "same"), declares_itself=True)
+    plan = planner.make_plan(state, Wanted(release=release("shop-web.2", key)))
+    assert [step.order for step in plan.services] == [order]
+
+
 @pytest.mark.parametrize(("reply", "status"), [("y\n", 0), ("\n", 1), ("", 1)])
 def test_a_terminal_shows_the_plan_and_asks_about_a_hazard(project, monkeypatch, reply, status):
     project.build(volume="other")

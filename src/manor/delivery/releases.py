@@ -144,6 +144,8 @@ def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
                 process.pop("untracked_bases", None)
                 process.pop("max_retries", None)
                 process.pop("stops_on_error", None)
+                process.pop("container_digest", None)
+                process.pop("layer_key", None)
     return stripped
 
 

@@ -19,7 +19,7 @@ from manor.deployment.findings import Review
 from manor.deployment.options import ChangeOptions
 from manor.deployment.plan.requests import Change, make_plans
 from manor.deployment.plan.review import present_plans
-from manor.deployment.plan.steps import Action, Plan
+from manor.deployment.plan.steps import Action, Order, Plan
 from manor.deployment.queries import fetch_role
 from manor.deployment.release import DeployFailed
 from manor.deployment.session import Session
@@ -116,4 +116,5 @@ def _advise_after_failure(agent: Client, state: ProjectState, plan: Plan) -> lis
     except ClientError:  # the failure itself matters more
         return []
     failure = role.failed_versions.get(release.version)
-    return [] if failure is None else list(advise_on_overlap(state, release.spec, failure))
+    stopped_first = {step.service for step in plan.services if step.order is Order.STOP_FIRST}
+    return [] if failure is None else list(advise_on_overlap(state, release.spec, failure, stopped_first))

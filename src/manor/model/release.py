@@ -80,6 +80,8 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         volume_mounts: its volumes and writable host directories, by mount point.
         exposed_ports: the ports that its container config exposes, such as `5432/tcp`.
         base_image: a digest of the image without its settings and mounted files.
+        container_digest: a digest of its own image and settings, which changes when Docker would recreate it.
+        layer_key: its instances take over the writable layers of those with the same key; its image by default.
         seeds: for each volume, a digest of the image's files at its mount point.
         image_digests: vagga's records of the images that it has pulled.
         untracked_bases: the other images that it is made from. Only a leader of 1.0.0 reads these.
@@ -111,6 +113,8 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     volume_mounts: Mapping[str, VolumeMount] = {}
     exposed_ports: list[str] = []
     base_image: str | None = None
+    container_digest: str | None = None
+    layer_key: str | None = None
     seeds: Mapping[str, str] = {}
     image_digests: Any = None
     untracked_bases: list[str] = []

@@ -58,6 +58,7 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     volumes: list[str] = []
     exposed_ports: list[str] = []
     shipped_volumes: list[str] = []  # see `rules/shipped_volumes.py`
+    layer_key: str | None = None  # stands for the image in the name of its writable layers
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):

@@ -288,3 +288,17 @@ def test_a_layer_whose_file_was_deleted_by_hand_is_released(machine):
     machine.kill()
     machine.start()
     wait_until_freed(machine)
+
+
+@pytest.mark.parametrize("change", ["echo stale > /.manor/mounts/0/page", "chown -R 5 /.manor", "rm -r /.manor"])
+def test_another_image_with_the_same_key_gets_the_layer_and_shows_its_own_mounted_files(machine, change):
+    script = f"[ -e /starts ] || {change}; {SCRIPT}"
+    for name in ("first", "second"):
+        mounted = machine.image(f"shop/{name}", {"web": shell(script, **OPTIONS)}) / ".manor/mounts/0"
+        mounted.mkdir(parents=True)
+        (mounted / "page").write_text(name)
+    start(machine, old=entry())
+    wait_for_starts(machine, "old.0", "old.0")
+    switch(machine, new=entry(image="second") | {"layer-key": "first"})
+    wait_for_starts(machine, "new.0", "old.0", "new.0")
+    assert (root_of(machine, "new.0") / ".manor/mounts/0/page").read_text() == "second"

@@ -14,7 +14,7 @@ class Project:
         self.play = simulate("schema: 1\nroles: {}", "nodes: {n: {count: 3}}")
         self.play._versions["site-web.broken"] = NewVersion(role="site", name="", like="", broken=True)
         self.instances = instances
-        self.layers = {}  # (host, image) -> how many
+        self.layers = {}  # (host, key or image) -> how many
         self.lost = 0
         self.most_running = 0
         self.instances_seen = {}
@@ -29,10 +29,10 @@ class Project:
         self.play.round = observed_round
         after(self.play, 1)
 
-    def publish(self, version, image):
+    def publish(self, version, image, **record):
         web = {"instances": self.instances, "listen": [80], "update-order": "start-first"}
         self.play.runtime.setdefault("site", {})[version] = {
-            "daemons": {"web": {"image": image, "config": "/config/service.yaml", "rebalance": False}},
+            "daemons": {"web": {"image": image, "config": "/config/service.yaml", "rebalance": False, **record}},
             "role": {"update": {"up-timeout": "20s"}, "daemons": {"web": web}},
         }
 
@@ -45,7 +45,8 @@ class Project:
         for host, node in result.outcome.data["nodes"].items():
             part = node["roles"].get("site", {})
             for name, count in part.get("kept_layers", {}).items():
-                pool = host, (part["daemons"] | part.get("stopped_daemons", {}))[name]["image"]
+                image = (part["daemons"] | part.get("stopped_daemons", {}))[name]["image"]
+                pool = host, part.get("layer_keys", {}).get(name, image)
                 kept[pool] = max(count, kept.get(pool, 0))
         self.lost += sum(max(0, count - kept.get(key, 0)) for key, count in self.layers.items() if key[1] == self.image)
         self.layers = kept
@@ -194,3 +195,42 @@ def test_a_service_that_restarts_with_a_changed_dependency_starts_on_its_layers(
     assert not before.keys() & running(project.play).keys()
     assert project.layers.keys() >= layers.keys() and project.lost == 0
     assert project.most_running == len(running(project.play))
+
+
+@pytest.mark.parametrize(("instances", "then"), [*zip(COUNTS, COUNTS, strict=True), (1, 2), (2, 5)])
+def test_another_image_with_the_same_key_starts_on_the_layers_and_so_does_its_rollback(instances, then):
+    project = moved_project(instances)
+    hosts, layers = project.hosts(), project.layers
+    project.instances = then
+    project.publish("v2", "site-web.2", layer_key=project.image)
+    project.act("start_update", version="v2")
+    assert {one.image for one in running(project.play).values()} == {"site-web.2"}
+    assert project.layers.keys() >= layers.keys() and project.lost == 0
+    assert project.most_running == len(running(project.play))
+    added = len(running(project.play)) - len(hosts)
+    project.act("start_update", version="v1")
+    assert {one.image for one in running(project.play).values()} == {project.image}
+    assert (sum(project.layers.values()), project.lost) == (len(hosts), added)
+
+
+@pytest.mark.parametrize("instances", COUNTS)
+def test_a_failed_update_that_took_over_layers_returns_them(instances):
+    project = moved_project(instances)
+    hosts, layers = project.hosts(), project.layers
+    project.publish("v2", "site-web.broken", layer_key=project.image)
+    project.act("start_update", version="v2")
+    assert "v2" in project.play.schedule["roles"]["site"]["failed_versions"]
+    assert {one.image for one in running(project.play).values()} == {project.image}
+    assert (project.hosts(), project.layers, project.lost) == (hosts, layers, 0)
+    assert project.most_running == len(hosts)
+
+
+def test_a_stopped_service_keeps_its_layers_through_an_update_with_the_same_key():
+    project = moved_project(2)
+    hosts, layers = project.hosts(), project.layers
+    project.act("scale", daemon="web", count=0)
+    project.publish("v2", "site-web.2", layer_key=project.image)
+    project.act("start_update", version="v2")
+    project.act("scale", daemon="web", count=2)
+    assert {one.image for one in running(project.play).values()} == {"site-web.2"}
+    assert (project.hosts(), project.layers, project.lost) == (hosts, layers, 0)

@@ -44,6 +44,7 @@ from manor.deployment.assemble.from_images import attach_images
 from manor.deployment.assemble.image_files import read_image_files
 from manor.deployment.assemble.image_pins import ImagePins
 from manor.deployment.assemble.image_volumes import find_image_volumes
+from manor.deployment.assemble.layer_keys import record_container_digests
 from manor.deployment.assemble.lost_files import compose_files, find_lost_files
 from manor.deployment.assemble.lost_variables import (
     find_lost_variables,
@@ -256,6 +257,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     release, findings = finish_release(
         project, compiled.native, release, facts.running, facts.node_architectures, builder.read_files
     )
+    release = record_container_digests(project, compiled.root, release, facts.stored.encryptor)
     review.report(compose_checks.check_built_mounts(compiled, release))
     review.report(findings)
     review.report(compose_checks.check_valueless_variables(project, release))

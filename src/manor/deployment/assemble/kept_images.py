@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
+from manor.deployment.assemble.layer_keys import with_layer_keys
 from manor.deployment.findings import Review
 from manor.deployment.missing_images import images_on
 from manor.deployment.queries import fetch_role
@@ -22,6 +23,7 @@ from manor.deployment.state import fetch_visible_release
 from manor.findings import Finding, Severity
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.responses import NodeInfo
+from manor.model.rules.compose_names import SERVICE_CONFIG
 
 
 class _ImageMeta(msgspec.Struct):
@@ -31,15 +33,18 @@ class _ImageMeta(msgspec.Struct):
 
 
 def keep_running_images(connection: Connection, release: BuiltRelease, review: Review, *, pull: bool) -> BuiltRelease:
-    """Return a Compose project's release with the inputs of its images, and unless `pull` with the running ones."""
+    """Return a Compose project's release with its images' inputs, its layers' keys and, unless `pull`, kept images."""
     spec = release.spec
-    if release.compose is None or spec.origin is None:
+    is_from_show = release.compose is None and any(one.config == SERVICE_CONFIG for one in spec.daemons.values())
+    if not is_from_show and (release.compose is None or spec.origin is None):
         return release
-    inputs = {name: digest for name, record in spec.services.items() if (digest := _digest_inputs(release, record))}
     running = fetch_visible_release(connection, release.name, fetch_role(connection, release.name).destination)
+    if is_from_show:
+        return release.with_spec(with_layer_keys(spec, running))
+    inputs = {name: digest for name, record in spec.services.items() if (digest := _digest_inputs(release, record))}
     known = running.origin.image_inputs if running.origin else {}
     kept = {} if pull else dict(_find_equal(connection, release, running, inputs))
-    spec = spec.map_services(lambda name, record: kept.get(name, record))
+    spec = with_layer_keys(spec.map_services(lambda name, record: kept.get(name, record)), running)
 
     images = {record.image for record in spec.services.values()}
     recorded = {image: known[image] for image in images & known.keys()}
@@ -72,7 +77,8 @@ def _find_equal(
     for name in inputs.keys() & running.services.keys():
         new, old = release.spec.services[name], running.services[name]
         if old.image != new.image and known.get(old.image) == inputs[name] and _is_held(connection, release, old.image):
-            yield name, replace(new, image=old.image, base_image=old.base_image, seeds=old.seeds)
+            kept = replace(new, image=old.image, base_image=old.base_image, seeds=old.seeds)
+            yield name, replace(kept, container_digest=old.container_digest)
 
 
 def _is_held(connection: Connection, release: BuiltRelease, image: str) -> bool:

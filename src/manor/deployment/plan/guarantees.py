@@ -152,11 +152,13 @@ def _summarize_data(state: ProjectState, release: ReleaseSpec) -> str:
     return f"{place}, with no off-site backup until you run `manor backup enable`"
 
 
-def advise_on_overlap(state: ProjectState, release: ReleaseSpec, failure: FailedVersion) -> Iterator[str]:
+def advise_on_overlap(
+    state: ProjectState, release: ReleaseSpec, failure: FailedVersion, stopped_first: Collection[str]
+) -> Iterator[str]:
     """Yield a line for each worker that failed beside its predecessor, which Docker Compose would have stopped."""
     if failure.cannot_start:
         return
-    failed = {entry.rpartition("-")[0] for entry in failure.entries}
+    failed = {entry.rpartition("-")[0] for entry in failure.entries}.difference(stopped_first)
     for worker in find_doubled_workers(release, facts_of(state)):
         if worker in failed and state.instances.get(worker):
             yield f"The new `{worker}` started beside the old one. If only one may run at a time, add {STOP_FIRST}."

@@ -23,7 +23,9 @@ class ScheduledDaemon(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, entry: ProcessEntry) -> ScheduledDaemon:
-        digest = hashlib.sha256(entry.instance_config.encode(errors="backslashreplace")).hexdigest()
+        # The schedule has the key beside its entries.
+        config = msgspec.structs.replace(entry, layer_key=None).instance_config
+        digest = hashlib.sha256(config.encode(errors="backslashreplace")).hexdigest()
         return cls(digest=digest, instances=entry.instances)
 
 

@@ -26,6 +26,7 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
     after: tuple[str, ...] = ()
     keep_layers: Annotated[int, Range(0, 100_000)] = 0
+    layer_key: str | None = None  # stands for the image in `layer_pool`
     stop_on_error: str | None = None  # the id of the boot during which `restart: auto` takes an error as final
 
     def __problems__(self) -> Iterable[tuple[OptionPath, str]]:
@@ -43,12 +44,15 @@ class ProcessEntry(msgspec.Struct, frozen=True, kw_only=True):
         document: dict[str, Any] = {"image": self.image, "config": self.config}
         if self.variables:
             document["variables"] = dict(sorted(self.variables.items()))
+        if self.layer_key:
+            document["layer_key"] = self.layer_key
         return _compact(document)
 
     @property
     def layer_pool(self) -> str:
-        """The name that the kept writable layers of all entries with this `instance_config` share."""
-        return hashlib.blake2b(self.instance_config.encode(errors="surrogatepass"), digest_size=12).hexdigest()
+        """The name that the kept writable layers of entries with the same key or image, config and variables share."""
+        keyed = msgspec.structs.replace(self, image=self.layer_key or self.image, layer_key=None)
+        return hashlib.blake2b(keyed.instance_config.encode(errors="surrogatepass"), digest_size=12).hexdigest()
 
 
 ProcessesConfig = dict[str, ProcessEntry]

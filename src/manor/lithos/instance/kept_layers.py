@@ -1,9 +1,9 @@
 """Decide which kept writable layer an instance gets, and delete the layers that the processes files no longer keep.
 
 A layer is the file `VOLUMES_DIR/.layers/POOL/PROCESS.N`. It is named after the instance that has it, or had it last.
-Entries with the same image, config and variables share a pool. An instance without a layer takes over a spare one,
-whose instance is no longer configured: that is how the files reach the renamed entry of a restart. A pool keeps spare
-layers only while it has at most `keep-layers` in all.
+Entries with the same image or `layer-key`, config and variables share a pool. An instance without a layer takes over a
+spare one, whose instance is no longer configured: that is how the files reach the renamed entry of a restart. A pool
+keeps spare layers only while it has at most `keep-layers` in all.
 
 The files and the processes files are the only state, so the next collection finishes one that was interrupted.
 """

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from manor.kernel import mounts, namespaces
-from manor.kernel.files import closing_fd, sync_directory
+from manor.kernel.files import closing_fd, remove_tree, sync_directory
 from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.formats.master_config import Places
+from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY
 from manor.lithos.instance.disk_layer import mount_new_layer, mount_stored_layer
 from manor.lithos.instance.image_layers import ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import writable_layer_namespace
@@ -29,6 +30,7 @@ from manor.volumes.presence import DiskNotMounted, require_disk
 # This attribute of the root says what the overlay was mounted from. No container can see a trusted attribute.
 _SOURCES: Final = "trusted.manor.sources"
 _DISK: Final = "disk"
+_MANOR_DIRECTORY: Final = Path(CONTENT_DIRECTORY).parts[1]
 
 
 def mount_point_of(file: Path, sandbox: str, places: Places) -> Path:
@@ -107,6 +109,8 @@ def _mount_disk(instance: Instance, file: Path) -> bool:
         except OSError as error:
             remedy = f"check the disk and `writable-root-disk-size`, or delete {file} to start without those files"
             raise StartRefused(f"cannot mount its writable layer: {error.strerror}; {remedy}") from error
+        # A copy or a whiteout there would hide the mounted files of a new image. A `chown -R /` copies them up.
+        remove_tree(Path(_DISK, "upper", _MANOR_DIRECTORY))
         return True
     pool, layers_dir, volumes_dir = file.parents[:3]
     make_volumes_dir(volumes_dir)

@@ -23,7 +23,7 @@ class Order(Enum):
 
 class PauseCause(Enum):
     ONE_WRITER = "it runs a database server, or its volume passes to or from another service"
-    KEEPS_LAYER = "it is restarted, and its successor takes over its writable layer"
+    KEEPS_LAYER = "its successor takes over its writable layer"
     DECLARED = "its update order is `stop-first`"
     WRITES_VOLUME = "it can write to a volume"
     RESTART_STRATEGY = "the update strategy is `restart`"

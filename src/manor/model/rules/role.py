@@ -375,16 +375,11 @@ class RoleRound:
         return any(setup is not None and is_compose_service(self.name, daemon, setup) for setup in setups)
 
     def hands_layers_over(self, daemon: str) -> bool:
-        """Return whether the daemon is being restarted, so that each new instance takes an old one's layer."""
+        """Return whether the daemon is replaced although its container is the same, so that it keeps its layers."""
         if len(self.state.slots) != 2 or not self.keeps_layers(daemon) or self.is_unchanged(daemon):
             return False
-        one, other = self.state.slots.values()
-        if one.version == other.version:
-            return True
-        # A deployment of its dependency restarts it too.
-        records = (self.daemon_record(daemon, slot) for slot in self.state.slots)
-        has_dependency = any(record is not None and record.restarts_with for record in records)
-        return has_dependency and one.daemons.get(daemon) == other.daemons.get(daemon)
+        one, other = (slot.daemons.get(daemon) for slot in self.state.slots.values())
+        return one is not None and other is not None and _layer_pool(one) == _layer_pool(other)
 
     def first_index(self, daemon: str, slot: str, host: str) -> int:
         """Return the lowest index of a slot's instances on a node.
@@ -409,6 +404,11 @@ def other_slot(slot: str) -> str:
     return "b" if slot == "a" else "a"
 
 
+def _layer_pool(setup: Setup) -> tuple[str, str, dict[str, str]]:
+    """Return what lithos names a pool of layers after; see `ProcessEntry.layer_pool`."""
+    return setup.layer_key or setup.image, setup.config, setup.variables
+
+
 def daemon_setup(process: ServiceRecord, daemon: Daemon) -> Setup:
     """Return what a daemon's instances start with. An update replaces them if this or the placement changes."""
     needs = daemon.resources or process.resources
@@ -421,4 +421,5 @@ def daemon_setup(process: ServiceRecord, daemon: Daemon) -> Setup:
         volumes=sorted({*process.named_volumes, *daemon.volumes}),
         shipped_volumes=sorted(process.shipped_volumes),
         exposed_ports=list(process.exposed_ports),
+        layer_key=None if process.layer_key == process.image else process.layer_key,
     )

@@ -23,6 +23,7 @@ class LayerEntries(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     kept_layers: dict[str, int] = {}
     stopped_daemons: dict[str, CommandEntry] = {}  # the entries that have layers there, but no instances
     first_indexes: dict[str, int] = {}  # where an entry's instances do not start at 0
+    layer_keys: dict[str, str] = {}  # where an entry's layers are not named after its image
 
 
 def find_layers(role: RoleRound, daemon: str) -> Layers:
@@ -66,7 +67,13 @@ def list_layer_entries(
                 stopped[name] = CommandEntry(setup.image, setup.config, setup.variables)
             elif first := role.first_index(daemon, role.state.slot, host):
                 first_indexes[name] = first
-    return LayerEntries(kept_layers=kept, stopped_daemons=stopped, first_indexes=first_indexes)
+    keys = {
+        role.entry(daemon, slot): setup.layer_key
+        for slot, contents in role.state.slots.items()
+        for daemon, setup in contents.daemons.items()
+        if setup.layer_key and role.entry(daemon, slot) in kept
+    }
+    return LayerEntries(kept_layers=kept, stopped_daemons=stopped, first_indexes=first_indexes, layer_keys=keys)
 
 
 def _count_placed(role: RoleRound, daemon: str, slots: tuple[str, ...]) -> Counter[str]:

@@ -1,0 +1,78 @@
+"""A deployment hands a service's writable layers over exactly when Docker would keep its containers."""
+
+from pathlib import Path
+
+import pytest
+
+from manor import cli
+from manor.compose import encryption
+from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.deployment.assemble.layer_keys import _digest_own_files
+from manor.model.release import ReleaseSpec
+from manor.model.rules.releases import declared_role
+from manor.model.rules.role import daemon_setup
+from tests.compatibility.test_stored_releases import digest, node, write_files  # noqa: F401
+
+COMPOSE = """
+name: shop
+services:
+  web:
+    image: web:1
+    environment: {MODE: a}
+    volumes: ["./conf:/conf:ro", {type: volume, target: /cache}]
+    secrets: [token]
+    expose: [8000]
+secrets: {token: {file: token}}
+"""
+FILES = {"compose.yaml": COMPOSE, "token": "one", "conf/logo.png": "logo"}
+
+
+def edited(old, new):
+    assert old in COMPOSE
+    return {"compose.yaml": COMPOSE.replace(old, new)}
+
+
+@pytest.mark.parametrize(
+    ("change", "is_kept"),
+    [
+        ({"token": "two"}, True),
+        (edited("    expose", "    deploy: {replicas: 2}\n    expose"), True),
+        (edited("MODE: a", "MODE: b"), False),
+        (edited("/conf:ro", "/etc/conf:ro"), False),
+        (edited("web:1", "postgres:17"), False),
+    ],
+)
+def test_only_a_change_of_its_own_image_or_settings_gives_a_service_new_layers(
+    node,  # noqa: F811
+    monkeypatch,
+    tmp_path,
+    change,
+    is_kept,
+):
+    monkeypatch.setattr(encryption, "encrypt_secret", lambda _key, _role, value: digest(value.hex()))
+    setups = []
+    for version, files in (("v1", FILES), ("v2", FILES | change)):
+        (checkout := tmp_path / version).mkdir()
+        monkeypatch.chdir(checkout)
+        write_files(Path(), files)
+        assert cli.main(["deploy", "--no-follow", "--yes", "--version", version]) == 0
+        release = ReleaseSpec.read(node.releases.metadata("shop", version))
+        declared = declared_role(release.role, release.daemons, release.commands)
+        setups.append(daemon_setup(release.daemons["web"], declared.daemons["web"]))
+    old, new = setups
+    assert old.image != new.image and old.layer_key and new.layer_key
+    assert (old.layer_key == new.layer_key) == is_kept
+
+
+def test_an_image_that_is_built_again_is_the_same_unless_more_than_its_times_differ(tmp_path):
+    def digest_of(name, mode="0644", time=1, content="aa", mounted="bb"):
+        layers = {
+            f"shared.layer.{name}1": f"d 0755 0:0 0 {time} - - .\nf {mode} 0:0 2 {time} {content} - app\n",
+            f"shared.layer.{name}2": f"d 0755 0:0 0 1 - - .manor/mounts\nf 0644 0:0 2 1 {mounted} - .manor/mounts/0\n",
+        }
+        write_files(tmp_path, {f"{layer}/files": index for layer, index in layers.items()})
+        write_files(tmp_path, {f"{name}/root/{LAYER_FILE}": bytes(LayerFile(tuple(layers))).decode()})
+        return _digest_own_files(tmp_path / name / "root")
+
+    assert digest_of("a") == digest_of("b", time=2, mounted="cc")
+    assert len({digest_of("a"), digest_of("c", content="ab"), digest_of("d", mode="0755")}) == 3
