@@ -325,10 +325,10 @@ def _storefront_rows(sides: tuple[Manor, Docker], project: Path, updates: int) -
         peer.load(project)
         peer.deploy(project)
 
-    storefront.write_project(project, manor.cluster, manor.images)
+    storefront.write_project(project, manor.images)
     ours = visit_through_releases(manor.cluster, deploy_ours, lambda _: manor.roll_back(project), updates)
     manor.remove(project)
-    storefront.write_project(peer.directory(project), peer.cluster, peer.images)
+    storefront.write_project(peer.directory(project), peer.images)
     peers = visit_through_releases(peer.cluster, deploy_peers, deploy_peers, updates)
     peer.remove(project)
 

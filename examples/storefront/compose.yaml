@@ -19,7 +19,7 @@ services:
   web:
     <<: *app
     ports:
-      - "127.0.0.1:3000:3000"
+      - "80:3000"
     volumes:
       - uploads:/app/uploads
     healthcheck:
@@ -28,7 +28,6 @@ services:
     deploy:
       update_config: { order: start-first }  # two releases can share the uploads
     x-manor:
-      domains: ["${DOMAIN:?set it in .env}"]
       assets: /app/.next/static:/_next/static
 
   worker:

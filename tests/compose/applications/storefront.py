@@ -20,20 +20,13 @@ _MIGRATION = "alter table photos add column caption text;\n"
 _BASE_IMAGE = "node:24-slim"
 _ACTIONS_KEY = base64.b64encode(bytes(32)).decode()
 _BUILD = "build: { context: ., secrets: [actions_key] }"
-_DOMAINS = 'domains: ["${DOMAIN:?set it in .env}"]'
-_LOCAL_PORT = "127.0.0.1:3000:3000"
 _NOT_IN_THE_IMAGE = frozenset({"README.md", "compose.yaml", ".gitignore"})
 
 
-def write_project(directory, cluster, images="oci:images/"):
-    """Write the example's Compose file, changed to use the images `storefront` and `postgres` with this prefix.
-
-    Its domains are the addresses at which the visitors reach the nodes, and port 80 is published for Docker.
-    """
+def write_project(directory, images="oci:images/"):
+    """Write the example's Compose file, changed to use the images `storefront` and `postgres` with this prefix."""
     text = (STOREFRONT / "compose.yaml").read_text()
-    assert _BUILD in text and _DOMAINS in text and _LOCAL_PORT in text
-    text = text.replace(_LOCAL_PORT, "80:3000")
-    text = text.replace(_DOMAINS, f"domains: {[str(cluster.address(node)) for node in cluster.names]}")
+    assert _BUILD in text
     text = text.replace(_BUILD, f"image: {images}storefront").replace("postgres:17.5", f"{images}postgres")
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "compose.yaml").write_text(text)

@@ -25,7 +25,7 @@ def user(request, tmp_path):
 
 def test_no_tab_notices_ten_releases_and_a_rollback(user, tmp_path):
     project = tmp_path / "storefront"
-    storefront.write_project(project, user.cluster)
+    storefront.write_project(project)
     manor = partial(user.manor, project)
 
     def deploy(version):
