@@ -1,5 +1,6 @@
 """The real nginx sends a file that a node has kept only on the route for which the service sent it."""
 
+import contextlib
 import sys
 
 import pytest
@@ -41,26 +42,56 @@ def respond(request):
     return 404 if site == "guest.test" else 200, {}, site.encode()
 
 
-def test_each_route_gets_only_its_own_kept_files():
+@contextlib.contextmanager
+def updated(routes_to):
+    """Yield the ingress after an update to a release without files. `routes_to` gets the service's port."""
     with Ingress() as ingress:
         node = Node(ingress.directory)
         node.respond = respond
         first, second = node.release("v1", {"a.json": ""}), node.release("v2", {})
 
         async def update():
-            node.routes = all_routes(node.port)
+            node.routes = routes_to(node.port)
             await node.follow(replaced(first), second)
             await node.follow(second)
 
         node.play(update)
         ingress.spawn(sys.executable, "-c", WITHOUT_FILES)
-        ingress.serve(all_routes(8000), asset_paths={"shop/web": "/static"})
+        ingress.serve(routes_to(8000), asset_paths={"shop/web": "/static"})
         wait_until(lambda: ingress.request("shop.test")[0] == 404)
+        yield ingress
 
-        def get(host, prefix="", headers=LOGIN):
-            status, text = ingress.request(host, f"{prefix}/static/a.json", headers=headers)
-            return text if status == 200 else status
 
-        assert [get("admin.test"), get("admin.test", headers={}), get("guest.test")] == ["admin.test", 401, 404]
-        assert [get("shop.test"), get("shop.test", "/v2")] == ["shop.test", "shop.test/v2"]
-        assert [get(host) for host in ("www.tenants.test", "b.tenants.test", "localhost", "other.test")] == [404] * 4
+def get(ingress, host, prefix="", **options):
+    status, text = ingress.request(host, f"{prefix}/static/a.json", **options)
+    return text if status == 200 else status
+
+
+def test_each_route_gets_only_its_own_kept_files():
+    with updated(all_routes) as ingress:
+        assert [get(ingress, host, headers=LOGIN) for host in ("admin.test", "guest.test")] == ["admin.test", 404]
+        assert get(ingress, "admin.test") == 401
+        assert [get(ingress, "shop.test"), get(ingress, "shop.test", "/v2")] == ["shop.test", "shop.test/v2"]
+        assert {get(ingress, host) for host in ("www.tenants.test", "a.b.tenants.test")} == {"www.tenants.test"}
+        assert {get(ingress, host) for host in ("localhost", "127.0.0.1", "other.test")} == {"localhost"}
+
+
+def with_named_hosts(port):
+    protected = ({"domain": domain, "basic-auth": USERS} for domain in ("www.tenants.test", "localhost"))
+    of_another_role = routes(port, {"domain": "www1.tenants.test", "path": "/api"}, service="blog/web")
+    return [*all_routes(port), *routes(port, *protected), *of_another_role]
+
+
+def test_a_host_with_a_route_of_its_own_is_not_requested_for_a_catch_all():
+    with updated(with_named_hosts) as ingress:
+        assert [get(ingress, "b.tenants.test"), get(ingress, "other.test")] == ["www2.tenants.test", "localhost1"]
+        for host in ("www.tenants.test", "localhost"):
+            assert [get(ingress, host), get(ingress, host, headers=LOGIN)] == [401, host]
+
+
+def test_a_host_that_gets_a_password_leaves_no_files_on_a_catch_all():
+    with updated(all_routes) as ingress:
+        ingress.serve(with_named_hosts(8000), asset_paths={"shop/web": "/static"})
+        wait_until(lambda: get(ingress, "localhost") == 401)
+        wait_until(lambda: [get(ingress, "b.tenants.test"), get(ingress, "other.test")] == [404, 404])
+        assert get(ingress, "shop.test") == "shop.test"

@@ -62,7 +62,7 @@ def check(directory, otherwise=(404, "text/html"), **options):
 )
 def test_only_a_whole_and_plain_response_counts(headers, content):
     with serving(lambda _: (200, headers, b"text")) as port:
-        assert request_asset("127.0.0.1", routes(port, {})[0], "a.js").content == content
+        assert request_asset("127.0.0.1", routes(port, {})[0], "shop.test", "a.js").content == content
 
 
 def test_a_file_is_requested_on_each_route_that_leads_to_it():
@@ -88,7 +88,7 @@ def test_one_virtual_host_with_the_files_is_enough():
 
         assert find({}, {"domain": "staff.test", "allow": ["192.0.2.1"]}) is None
         assert find({}, {"domain": "guest.test"}) == UnservedAsset("web", "/a.js", 404)
-        assert find({"domain": "*.test"}) is None
+        assert find({"domain": "*.test"}) == UnservedAsset("web", "/a.js", 404)
 
 
 def test_one_file_at_the_path_is_enough():

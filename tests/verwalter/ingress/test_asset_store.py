@@ -14,7 +14,7 @@ from manor.model.ingress.routes import parse_domain
 from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, list_assets
 
 DAY_S = 86_400
-ROUTE = route_directory(parse_domain("shop.test:80"))
+ROUTE = route_directory(parse_domain("shop.test:80"), "shop.test")
 
 
 class Site:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from manor.model.ingress.assets import route_directory
+from manor.model.ingress.assets import asset_host, route_directory
 from manor.model.ingress.maintenance import Maintenance
 from manor.verwalter.ingress.request_files import RequestFiles
 from tests.lithos.machine import PATIENCE_S
@@ -81,7 +81,7 @@ class Site:
 
     def keep(self, path, service="shop/web"):
         for route in ROUTES:
-            file = self.files.assets / service / route_directory(route) / path
+            file = self.files.assets / service / route_directory(route, asset_host(route, ROUTES)) / path
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(SCRIPT)
 

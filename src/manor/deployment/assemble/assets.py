@@ -18,7 +18,7 @@ from manor.deployment.assemble.image_files import files_below
 from manor.deployment.release import BuiltRelease
 from manor.deployment.routes import routes_of
 from manor.findings import Finding, Severity
-from manor.model.ingress.assets import KEPT_DAYS, find_excess, is_asset, keeps_assets, parse_assets
+from manor.model.ingress.assets import KEPT_DAYS, find_excess, is_asset, parse_assets
 from manor.model.release import ReleaseSpec, ServiceRecord
 
 
@@ -56,12 +56,9 @@ def check_assets(project: Project, release: BuiltRelease) -> Iterator[Finding]:
             )
         else:
             problem = _find_problem(root, parse_assets(record.assets or "")[0])
-        position = project.at("services", name, "x-manor", "assets")
         if problem is not None:
+            position = project.at("services", name, "x-manor", "assets")
             yield Finding(Severity.ERROR, f"{name}: `assets`: {problem}", position)
-        elif name not in _keeping_daemons(release):
-            cause = "no file is kept after an update for a wildcard or for port 80; add the site's name to `domains`"
-            yield Finding(Severity.WARNING, f"{name}: `assets`: {cause}", position)
 
 
 def suggest_assets(release: BuiltRelease, running: ReleaseSpec) -> tuple[BuiltRelease, list[Finding]]:
@@ -74,7 +71,7 @@ def suggest_assets(release: BuiltRelease, running: ReleaseSpec) -> tuple[BuiltRe
         for name, record in spec.daemons.items()
         if not record.assets and name not in told and record.image != running.daemons.get(name, ServiceRecord()).image
     }
-    served = _keeping_daemons(release) if changed else set()
+    served = _served_daemons(release) if changed else set()
     notices = {}
     for name, _, root, _ in release.built({name: changed[name] for name in changed.keys() & served}):
         if (suggestion := _suggest(root)) is not None:
@@ -86,10 +83,6 @@ def suggest_assets(release: BuiltRelease, running: ReleaseSpec) -> tuple[BuiltRe
 
 def _served_daemons(release: BuiltRelease) -> set[str]:
     return {route.service.partition("/")[2] for route in routes_of(release) if route.is_http}
-
-
-def _keeping_daemons(release: BuiltRelease) -> set[str]:
-    return {route.service.partition("/")[2] for route in routes_of(release) if keeps_assets(route)}
 
 
 def _find_problem(root: Path, directory: str) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import re
 import zlib
 from collections.abc import Collection, Mapping, Sequence
@@ -108,15 +109,27 @@ def is_asset(path: str, size: int) -> bool:
     return is_visible and path.lower().endswith(_SUFFIXES) and size <= FILE_BYTES_MAX
 
 
-def keeps_assets(route: Route) -> bool:
-    """Return whether a route has a single host. A response for one host says nothing about those for others."""
-    return route.domain is not None and not route.is_wildcard
+def asset_host(route: Route, routes: Sequence[Route]) -> str:
+    """Return the host with which a route's assets are requested. `routes` are those of all roles.
+
+    Any visitor of the route could send it: a wildcard or port 80 never gets a host that has a route of its own.
+    No other wildcard takes that host, since it has only one label more than the route names.
+    """
+    if route.domain is not None and not route.is_wildcard:
+        return route.domain
+    label, parent = ("localhost", "") if route.domain is None else ("www", route.domain.removeprefix("*"))
+    taken = {other.domain for other in routes}
+    hosts = (f"{label}{number or ''}{parent}" for number in itertools.count())
+    return next(host for host in hosts if host not in taken)
 
 
-def route_directory(route: Route) -> str:
-    """Return the directory of a service's store with what it has sent for this route. No other route reads it."""
+def route_directory(route: Route, host: str) -> str:
+    """Return the directory of a service's store with what it has sent for this route. No other route reads it.
+
+    It depends on the `asset_host`, so a host that gets a route of its own leaves no files on a wildcard or port 80.
+    """
     strips_path = route.options is not None and route.options.strip_path
-    return hashlib.sha256(f"{route.address} {strips_path}".encode()).hexdigest()[:16]
+    return hashlib.sha256(f"{route.address} {host} {strips_path}".encode()).hexdigest()[:16]
 
 
 def find_excess(sizes: Collection[int]) -> str | None:

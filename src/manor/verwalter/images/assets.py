@@ -26,7 +26,7 @@ from manor.model.ingress.assets import (
     SERVICE_BYTES_MAX,
     AssetSource,
     UnservedAsset,
-    keeps_assets,
+    asset_host,
     route_directory,
     sources_digest,
 )
@@ -113,8 +113,8 @@ class AssetKeeper:
             place = self._images.place(wanted.service.sandbox) if name.partition("/")[0] == role else None
             if place is not None and len(wanted.sources) == 1:
                 address = str(self._virtual_ips()[wanted.service.number])
-                routes = _routes_of(schedule, name)
-                found.append(find_unserved(address, name, routes, list_assets(place.image_dir, wanted.sources[0])))
+                paths = list_assets(place.image_dir, wanted.sources[0])
+                found.append(find_unserved(address, name, schedule.routes, paths))
         return list(filter(None, found))
 
     def want(self, schedule: Schedule) -> None:
@@ -186,25 +186,25 @@ class AssetKeeper:
 
     async def _collect(self, name: str, service: _Service) -> None:
         """Request the assets of a service's releases while they are ready, until cancelled."""
-        collections: dict[tuple[str, str, tuple[ingress.Route, ...]], _Collection] = {}
+        collections: dict[tuple[str, str, tuple[tuple[ingress.Route, str], ...]], _Collection] = {}
         backoff_s = _RETRY_S / 4
         while True:
             service.changed.clear()
             sources = service.store.sources
-            routes = _routes_of(self._schedule, name)
-            keys = {source: (source.entry, source.image, tuple(routes)) for source in sources}
+            routes = self._schedule.routes
+            hosts = {route: asset_host(route, routes) for route in _routes_of(self._schedule, name)}
+            keys = {source: (source.entry, source.image, tuple(hosts.items())) for source in sources}
             collections = {key: collections[key] for key in collections.keys() & keys.values()}
             fault = None
             for source in sorted(sources, key=lambda source: source.fate == "stays"):
                 try:
                     if keys[source] not in collections and (paths := await self._list(service, source)) is not None:
                         assigned = await in_delivery_thread(assign_paths, name, routes, paths)
-                        queues = {route: deque(own) for route, own in assigned.items() if keeps_assets(route)}
-                        collections[keys[source]] = _Collection(queues)
+                        collections[keys[source]] = _Collection({route: deque(own) for route, own in assigned.items()})
                     if (collection := collections.get(keys[source])) is not None:
                         for route in collection.paths:
                             if sources is service.store.sources:
-                                await self._request_all(service, source, collection, route)
+                                await self._request_all(service, source, collection, route, hosts[route])
                 except _FAILURES as error:
                     fault = _describe(name, error)
                 if source.fate == "replaced" and sources is service.store.sources:
@@ -225,14 +225,14 @@ class AssetKeeper:
         return await in_delivery_thread(list_assets, place.image_dir, source)
 
     async def _request_all(
-        self, service: _Service, source: AssetSource, collection: _Collection, route: ingress.Route
+        self, service: _Service, source: AssetSource, collection: _Collection, route: ingress.Route, host: str
     ) -> None:
         """Stop early if the release does not respond on this route, or if the releases change."""
         sources, virtual_ips, paths = service.store.sources, None, collection.paths[route]
         while paths and service.wanted and (number := _ready_number(service.wanted.service, source.entry)):
             virtual_ips = virtual_ips or self._virtual_ips()
             response = await asyncio.get_running_loop().run_in_executor(
-                _REQUEST_THREADS, request_asset, str(virtual_ips[number]), route, paths[0]
+                _REQUEST_THREADS, request_asset, str(virtual_ips[number]), route, host, paths[0]
             )
             if response.is_temporary:
                 paths.rotate(-1)
@@ -241,7 +241,7 @@ class AssetKeeper:
                 if not service.is_applied or service.store.sources is not sources or source not in sources:
                     return
                 if response.content is not None:
-                    path = f"{route_directory(route)}/{paths[0]}"
+                    path = f"{route_directory(route, host)}/{paths[0]}"
                     collection.room -= await in_delivery_thread(
                         service.store.collect, source, path, response.content, collection.room
                     )

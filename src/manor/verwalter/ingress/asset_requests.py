@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
-from manor.model.ingress.assets import FILE_BYTES_MAX, UnservedAsset, keeps_assets
+from manor.model.ingress.assets import FILE_BYTES_MAX, UnservedAsset, asset_host
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.verwalter.ingress.probes import root_page
@@ -34,17 +34,17 @@ class AssetResponse(NamedTuple):
         return self.status in (0, 429, 502, 503, 504)
 
 
-def request_asset(address: str, route: Route, path: str) -> AssetResponse:
-    """Return the response to a request on a route. `path` is the service's own."""
-    response = _get(address, route, path, is_tls=route.scheme == "https")
+def request_asset(address: str, route: Route, host: str, path: str) -> AssetResponse:
+    """Return the response to a request on a route, with its `asset_host`. `path` is the service's own."""
+    response = _get(address, route, host, path, is_tls=route.scheme == "https")
     if route.scheme is None and response.status in (0, 400):
-        over_tls = _get(address, route, path, is_tls=True)
+        over_tls = _get(address, route, host, path, is_tls=True)
         return over_tls if over_tls.status else response
     return response
 
 
 def assign_paths(service: str, routes: Sequence[Route], paths: Sequence[str]) -> dict[Route, list[str]]:
-    """Return the paths that visitors reach on each route of a service. `routes` are those of its whole role."""
+    """Return the paths that visitors reach on each route of a service. `routes` are those of all roles."""
     http_routes = [route for route in routes if route.is_http]
     assigned = {}
     for route in http_routes:
@@ -68,12 +68,10 @@ def find_unserved(address: str, service: str, routes: Sequence[Route], paths: It
     unserved = []
     for route, own in assigned.items():
         for path in own[:_FILES_TRIED]:
-            response = request_asset(address, route, path)
+            response = request_asset(address, route, asset_host(route, routes), path)
             if response.content is not None:
                 return None
-            # A route with many hosts may have the file on another one.
-            if keeps_assets(route):
-                unserved.append(UnservedAsset(daemon, quote(f"/{path}"), response.status))
+            unserved.append(UnservedAsset(daemon, quote(f"/{path}"), response.status))
             if not response.status:
                 break
     return min(unserved, key=lambda asset: asset.is_certain, default=None)
@@ -83,20 +81,19 @@ def _first_to_take(rivals: Iterable[RouteOptions], path: str) -> RouteOptions | 
     return next((rival for rival in rivals if rival.takes(path)), None)
 
 
-def _get(address: str, route: Route, path: str, *, is_tls: bool) -> AssetResponse:
+def _get(address: str, route: Route, host: str, path: str, *, is_tls: bool) -> AssetResponse:
     import http.client  # a node without assets does not need its memory
 
-    page = root_page(route)
-    headers = {"Host": page.host, "X-Forwarded-Host": page.host, "X-Forwarded-Proto": page.scheme}
+    headers = {"Host": host, "X-Forwarded-Host": host, "X-Forwarded-Proto": root_page(route).scheme}
     headers |= {"X-Forwarded-For": _VISITOR, "X-Real-IP": _VISITOR, "User-Agent": "manor-probe", "Accept": "*/*"}
     if route.options and route.options.strip_path:
         headers["X-Forwarded-Prefix"] = route.options.path.rstrip("/")
     deadline = time.monotonic() + _TRANSFER_S
     with contextlib.suppress(OSError, ValueError, http.client.HTTPException), contextlib.ExitStack() as opened:
-        connection = opened.enter_context(contextlib.closing(http.client.HTTPConnection(page.host)))
+        connection = opened.enter_context(contextlib.closing(http.client.HTTPConnection(host)))
         connection.sock = socket.create_connection((address, route.target), _SILENCE_S)
         if is_tls:
-            connection.sock = upstream_context().wrap_socket(connection.sock, server_hostname=page.host)
+            connection.sock = upstream_context().wrap_socket(connection.sock, server_hostname=host)
         connection.request("GET", quote(f"/{path}"), headers=headers | {"Connection": "close"})
         response = opened.enter_context(connection.getresponse())
         is_page = response.headers.get_content_type() == "text/html"

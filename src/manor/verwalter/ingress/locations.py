@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from manor.model.ingress.assets import route_directory
+from manor.model.ingress.assets import asset_host, route_directory
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.unavailable_page import UNAVAILABLE_PAGE
@@ -113,7 +113,7 @@ def _asset_route(
     return assets.AssetRoute(
         number=number,
         service=route.service,
-        directory=route_directory(route),
+        directory=route_directory(route, asset_host(route, plan.routes)),
         options=options,
         url_path=plan.asset_paths[route.service],
         log=upstreams.log(route.service),
