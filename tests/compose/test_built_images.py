@@ -76,6 +76,7 @@ def test_notices_and_times_of_an_image(project, monkeypatch):  # noqa: F811
     spec, changed = build(b"new", 2000)
     (notice,) = map(str, check_built_volumes(spec, changed, first.spec, [assets, kept]))
     assert "the volume `assets` hides files in /static" in notice
+    (project.root / "vagga.yaml").unlink()
     sources = Compiled(project.root, COMPOSE).native.sources
     assert not any(check_shipped_files(changed, sources, ReleaseSpec(), web["shipped_volumes"]))  # no database is sent
     was_shipped = ReleaseSpec.read({"daemons": {"web": {"shipped_volumes": [assets]}}})
@@ -342,7 +343,7 @@ def test_only_a_read_only_tree_leaves_the_services_own_layer(project, monkeypatc
     assert os.listdir(root / ".manor/mounts") == ["0"]
     times = {path: time for name in release.layers() for path, time in release.times_of(name).items()}
     assert times[b".manor/mounts/1/open.db"] == 1000
-    (journal,) = check_shipped_files(release, Compiled(project.root, COMPOSE).native.sources, ReleaseSpec(), ())
+    (journal,) = check_shipped_files(release, compiled.native.sources, ReleaseSpec(), ())
     assert "conf/open.db is shipped without the changes" in str(journal)
 
     base, layers = base_digest(root), release.layers()
