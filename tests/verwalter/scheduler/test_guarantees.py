@@ -159,9 +159,11 @@ def test_a_pause_says_what_follows_a_failed_start(tmp_path, options, ending):
     assert promised(release, Topic.UPDATE).detail.endswith(ending)
 
 
-def test_a_database_in_a_host_directory_is_not_promised_another_node(tmp_path):
+def test_a_service_that_writes_to_a_host_path_is_not_promised_another_node(tmp_path):
     release = unbuilt_release(tmp_path, compose(*PROJECTS["stateless"])).metadata
-    assert promised(release, Topic.NODE_FAILURE, databases={"web": "/data"}).effect == Effect.DOWN
+    assert promised(release, Topic.NODE_FAILURE).effect == Effect.MOVED
+    release["daemons"]["web"]["volume_mounts"] = {"/data": {"volume": "/", "subpath": "srv/shop/data"}}
+    assert promised(release, Topic.NODE_FAILURE).effect == Effect.DOWN
 
 
 def test_a_volume_that_is_only_read_does_not_prevent_a_rollback(tmp_path):

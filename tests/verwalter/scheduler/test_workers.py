@@ -89,7 +89,9 @@ def test_a_worker_stops_before_its_successor_starts(tmp_path, change, count):
 @pytest.mark.parametrize(
     ("options", "others", "listens", "overlaps"),
     [
-        ("", "", True, True),
+        ("", "", True, False),
+        ("expose: [8000]", "", True, True),
+        ("", "proxy: {image: app, depends_on: [web]}", True, True),
         ("", "", False, False),
         ("expose: [8000]", "", False, False),
         ("", "flower: {image: app, depends_on: [web]}", False, False),
@@ -129,7 +131,6 @@ def test_workers_spread_again_without_an_extra_instance(tmp_path):
     assert sorted(host for host, _ in shop._web()) == ["n1", "n1", "n2", "n2", "n3", "n3"]
 
 
-@pytest.mark.parametrize(("options", "condition"), [("", "opens a port"), ("expose: [80]", "opens no port")])
-def test_the_guarantee_of_a_service_that_has_not_run_names_its_condition(tmp_path, options, condition):
-    release = unbuilt_release(tmp_path, f"services: {{web: {{image: app, {options}}}}}").spec
-    assert f"unless it {condition}" in find_guarantees(release, ClusterFacts())[0].detail
+def test_the_guarantee_of_a_service_that_has_not_run_names_its_condition(tmp_path):
+    release = unbuilt_release(tmp_path, "services: {web: {image: app, expose: [80]}}").spec
+    assert "unless it opens no port" in find_guarantees(release, ClusterFacts())[0].detail

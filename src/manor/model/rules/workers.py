@@ -1,7 +1,8 @@
 """Tell a worker, which nothing connects to, from a server. Two of a worker would do its work twice.
 
-The Compose file cannot tell: a worker often shares a server's image and `expose`, and a server need declare no port.
-So the nodes' reports decide, once there are any.
+Neither the file nor the nodes can tell alone: a worker often shares a server's image and `expose`, and may open a port
+for its metrics. So a server needs both: a declared port or a dependent, and a listening port once it has run. A server
+that is taken for a worker only makes its clients wait.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ def is_worker(role: RoleRound, daemon: str) -> bool:
         return False
     is_needed = any(daemon in other.after for other in role.declaration.daemons.values())
     is_needed |= any(daemon in command.after for command in role.declaration.commands.values())
-    return not role.state.listening.get(daemon, bool(_ports(role, daemon)) or is_needed)
+    has_clients = is_needed or bool(_ports(role, daemon))
+    return not (has_clients and role.state.listening.get(daemon, True))
 
 
 def may_be_same_worker(role: RoleRound, one: str, other: str) -> bool:

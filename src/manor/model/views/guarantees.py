@@ -253,8 +253,6 @@ class _Project(msgspec.Struct, frozen=True, dict=True):
             return "the old instance stops first, because it writes to a volume", remedy
         if cause is pacing.PauseCause.WORKER:
             reason = "the old instance stops first, because nothing connects to it"
-            if service not in self.facts.listening:
-                reason += "\nunless it opens a port: then the new one starts first"
             return reason, f"if two may run at a time: {_START_FIRST}"
         return "the old instance is set to stop first", ""
 
