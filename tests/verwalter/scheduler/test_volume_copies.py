@@ -233,6 +233,6 @@ def test_a_removal_can_be_sent_again_to_the_next_leader(play):
 
 def test_the_stale_copy_that_was_live_last_is_offered_first():
     arrivals = [Arrival(host="n3", generation=5), Arrival(host="n2", generation=9)]
-    node = SimpleNamespace(state="alive", sandboxes={"site": Sandbox(volumes=["data"])})
-    nodes = dict.fromkeys(["n1", "n2", "n3"], node)
+    sandboxes = {"site": Sandbox(volumes=["data"])}
+    nodes = {host: SimpleNamespace(host=host, state="alive", sandboxes=sandboxes) for host in ("n1", "n2", "n3")}
     assert stale_holders("site/data", VolumePin(host="n2", ts=9, arrivals=arrivals), nodes) == ["n3", "n1"]
