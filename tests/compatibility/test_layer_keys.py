@@ -1,5 +1,6 @@
 """A deployment hands a service's writable layers over exactly when Docker would keep its containers."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -7,11 +8,13 @@ import pytest
 from manor import cli
 from manor.compose import encryption
 from manor.delivery.layers import LAYER_FILE, LayerFile
+from manor.deployment.assemble import compose_project
 from manor.deployment.assemble.layer_keys import _digest_own_files
 from manor.model.release import ReleaseSpec
 from manor.model.rules.releases import declared_role
 from manor.model.rules.role import daemon_setup
-from tests.compatibility.test_stored_releases import digest, node, write_files  # noqa: F401
+from manor.vagga.image_store.location import find_store
+from tests.compatibility.test_stored_releases import build_without_vagga, digest, node, write_files  # noqa: F401
 
 COMPOSE = """
 name: shop
@@ -61,6 +64,37 @@ def test_only_a_change_of_its_own_image_or_settings_gives_a_service_new_layers(
         setups.append(daemon_setup(release.daemons["web"], declared.daemons["web"]))
     old, new = setups
     assert old.image != new.image and old.layer_key and new.layer_key
+    assert (old.layer_key == new.layer_key) == is_kept
+
+
+def deploy_from_clone(cluster, monkeypatch, checkout, *options):
+    checkout.mkdir()
+    monkeypatch.chdir(checkout)
+    write_files(Path(), FILES)
+    assert cli.main(["deploy", "--no-follow", "--yes", "--version", checkout.name, *options]) == 0
+    return ReleaseSpec.read(cluster.releases.metadata("shop", checkout.name)).daemons["web"]
+
+
+@pytest.mark.parametrize(
+    ("inputs", "options", "is_kept"),
+    [(("a", "a"), [], True), (("a", "b"), [], False), (("", ""), [], False), (("a", "a"), ["--pull"], False)],
+)
+def test_another_build_of_the_same_inputs_keeps_the_layers(node, monkeypatch, tmp_path, inputs, options, is_kept):  # noqa: F811
+    def build(build_options, directory, *rest):
+        """Each checkout has other mounted files, and its `RUN` gives another result."""
+        build_without_vagga(build_options, directory, *rest)
+        version, link = Path.cwd().name, find_store(directory) / "shop-web"
+        image = link.resolve().parent
+        index = (image / "files").read_text() + f"f 644 0:0 1 0 {digest(version)} - built\n"
+        meta = {"source_digest": version, "base_source_digest": inputs[version == "v2"]}
+        write_files(image, {"files": index, "meta.json": json.dumps(meta)})
+        link.unlink()
+        link.symlink_to(image.rename(image.with_name(f"shop-web.{digest(version)[:8]}")) / "root")
+
+    monkeypatch.setattr(compose_project, "build_role_images", build)
+    old = deploy_from_clone(node, monkeypatch, tmp_path / "v1")
+    new = deploy_from_clone(node, monkeypatch, tmp_path / "v2", *options)
+    assert old.image != new.image and old.container_digest != new.container_digest
     assert (old.layer_key == new.layer_key) == is_kept
 
 

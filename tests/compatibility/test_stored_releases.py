@@ -30,7 +30,7 @@ from manor.verwalter.default_sandbox import DefaultSandbox
 RECORDED = Path(__file__).with_name("stored_releases")
 ORIGIN = re.compile(r"^origin:\n(  .*\n)*", re.MULTILINE)  # no part of the content, so it may gain fields
 STOPS_ON_ERROR = "    stops_on_error: true\n"  # no part of the content either
-LAYER_FIELDS = re.compile(r"^    (container_digest|layer_key): .*\n", re.MULTILINE)  # nor are these
+LAYER_FIELDS = re.compile(r"^    (container_digest|container_inputs|layer_key): .*\n", re.MULTILINE)  # nor are these
 
 COMPOSE = """
 name: shop

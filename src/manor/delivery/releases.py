@@ -145,6 +145,7 @@ def without_mounts(release: Mapping[str, Any]) -> Mapping[str, Any]:
                 process.pop("max_retries", None)
                 process.pop("stops_on_error", None)
                 process.pop("container_digest", None)
+                process.pop("container_inputs", None)
                 process.pop("layer_key", None)
     return stripped
 

@@ -81,6 +81,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         exposed_ports: the ports that its container config exposes, such as `5432/tcp`.
         base_image: a digest of the image without its settings and mounted files.
         container_digest: a digest of its own image and settings, which changes when Docker would recreate it.
+        container_inputs: the same, but of what the image was built from, so that every checkout gets the same one.
         layer_key: its instances take over the writable layers of those with the same key; its image by default.
         seeds: for each volume, a digest of the image's files at its mount point.
         image_digests: vagga's records of the images that it has pulled.
@@ -114,6 +115,7 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     exposed_ports: list[str] = []
     base_image: str | None = None
     container_digest: str | None = None
+    container_inputs: str | None = None
     layer_key: str | None = None
     seeds: Mapping[str, str] = {}
     image_digests: Any = None

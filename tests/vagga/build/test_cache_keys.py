@@ -293,3 +293,19 @@ def test_a_download_that_may_change_leaves_the_sources_unknown(tmp_path: Path, i
     containers = f"containers: {{ base: {{ setup: [{step}] }}, c: {{ setup: [!Container base] }} }}"
     versions = Versions(load(containers.encode(), "vagga.yaml", Config, VAGGA).value.containers, ProjectFiles(tmp_path))
     assert bool(versions.source_digest("c", versions.recipe("c"), BuildState(tools=tools))) == has_digest
+
+
+@pytest.mark.parametrize(
+    ("rebuild", "edited", "is_equal"), [("a", "own", True), ("a", "base", False), ("b", "", False)]
+)
+def test_the_sources_of_the_base_leave_out_the_later_steps(tmp_path: Path, rebuild, edited, is_equal) -> None:
+    def base_digest(rebuild, edited):
+        for name in ("own", "base"):
+            (tmp_path / name).write_text("edited" if name == edited else "")
+        base = f'!Dockerfile {{ text: "FROM scratch\\nCOPY base /", rebuild: {rebuild} }}'
+        own = "!Container base, !Copy { source: /work/own, path: /own }"
+        containers = f"containers: {{ base: {{ setup: [{base}] }}, c: {{ setup: [{own}] }} }}"
+        config = load(containers.encode(), "vagga.yaml", Config, VAGGA).value
+        return Versions(config.containers, ProjectFiles(tmp_path)).base_source_digest("c", BuildState())
+
+    assert (base_digest("a", "") == base_digest(rebuild, edited)) == is_equal

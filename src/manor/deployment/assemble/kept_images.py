@@ -7,13 +7,12 @@ own later deployments. This does the same for a fresh clone or CI job, which wou
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 from collections.abc import Iterator
 
-import msgspec
 from msgspec.structs import replace
 
 from manor.client.connection import Connection
+from manor.deployment.assemble.build_inputs import digest_inputs
 from manor.deployment.assemble.layer_keys import with_layer_keys
 from manor.deployment.findings import Review
 from manor.deployment.missing_images import images_on
@@ -26,12 +25,6 @@ from manor.model.responses import NodeInfo
 from manor.model.rules.compose_names import SERVICE_CONFIG
 
 
-class _ImageMeta(msgspec.Struct):
-    """The part of vagga's `ImageMeta` that matters here. An image stored by 1.0.0 or earlier may have none."""
-
-    source_digest: str = ""
-
-
 def keep_running_images(connection: Connection, release: BuiltRelease, review: Review, *, pull: bool) -> BuiltRelease:
     """Return a Compose project's release with its images' inputs, its layers' keys and, unless `pull`, kept images."""
     spec = release.spec
@@ -40,11 +33,11 @@ def keep_running_images(connection: Connection, release: BuiltRelease, review: R
         return release
     running = fetch_visible_release(connection, release.name, fetch_role(connection, release.name).destination)
     if is_from_show:
-        return release.with_spec(with_layer_keys(spec, running))
-    inputs = {name: digest for name, record in spec.services.items() if (digest := _digest_inputs(release, record))}
+        return release.with_spec(with_layer_keys(spec, running, pull=pull))
+    inputs = {name: digest for name, record in spec.services.items() if (digest := digest_inputs(release, record))}
     known = running.origin.image_inputs if running.origin else {}
     kept = {} if pull else dict(_find_equal(connection, release, running, inputs))
-    spec = with_layer_keys(spec.map_services(lambda name, record: kept.get(name, record)), running)
+    spec = with_layer_keys(spec.map_services(lambda name, record: kept.get(name, record)), running, pull=pull)
 
     images = {record.image for record in spec.services.values()}
     recorded = {image: known[image] for image in images & known.keys()}
@@ -55,18 +48,6 @@ def keep_running_images(connection: Connection, release: BuiltRelease, review: R
         notice = f"keeping the cluster's build of {', '.join(sorted(kept))}, whose inputs are the same"
         review.report([Finding(Severity.NOTICE, notice, release.name, "--pull deploys a new one")])
     return dataclasses.replace(release, spec=spec, unused_images=release.images().keys() - images)
-
-
-def _digest_inputs(release: BuiltRelease, record: ServiceRecord) -> str:
-    """Return nothing if an input is unknown, as is a base image that only the local Docker engine has."""
-    root = release.root_of(record.image)
-    if root is None or any(base.startswith("docker://") for base in record.untracked_bases or ()):
-        return ""
-    try:
-        sources = msgspec.json.decode((root.parent / "meta.json").read_bytes(), type=_ImageMeta).source_digest
-    except FileNotFoundError:
-        return ""
-    return sources and hashlib.sha256(msgspec.json.encode([sources, record.image_digests])).hexdigest()[:32]
 
 
 def _find_equal(

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from manor.compose.encryption import Encryptor
 from manor.compose.parser.model import Data, Project
 from manor.delivery.source import shared_layers
+from manor.deployment.assemble.build_inputs import digest_inputs
 from manor.deployment.assemble.start_times import base_digest
 from manor.deployment.file_times import mounted_layers
 from manor.deployment.release import BuiltRelease, BuiltService
@@ -30,22 +31,23 @@ _TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")  # see vagga'
 
 
 def record_container_digests(project: Project, root: Path, release: BuiltRelease, encryptor: Encryptor) -> BuiltRelease:
-    """Add each daemon's `container_digest`. It is keyed, because settings contain secrets."""
+    """Add each daemon's `container_digest` and `container_inputs`. They are keyed, because settings contain secrets."""
 
-    def digest(service: BuiltService) -> str | None:
-        files, config = _digest_own_files(service.root), service.config
-        if not files:
-            return None
+    def with_digests(service: BuiltService) -> ServiceRecord:
+        config = service.config
         process = config.executable, config.arguments, config.environ, config.workdir, config.user_id, config.group_id
         settings = _own_settings(project.data["services"][service.name], project.directory, root)
-        text = json.dumps([files, process, settings], sort_keys=True, default=str)
-        return encryptor.fingerprint(f"container {service.name}", text.encode())
+
+        def digest(image: str) -> str | None:
+            text = json.dumps([image, process, settings], sort_keys=True, default=str)
+            return encryptor.fingerprint(f"container {service.name}", text.encode()) if image else None
+
+        files, inputs = _digest_own_files(service.root), digest_inputs(release, service.record, base_only=True)
+        return replace(service.record, container_digest=digest(files), container_inputs=digest(inputs))
 
     # An orphan keeps its record.
     own = {name: record for name, record in release.spec.daemons.items() if name in project.spec.services}
-    return release.with_daemons(
-        {service.name: replace(service.record, container_digest=digest(service)) for service in release.built(own)}
-    )
+    return release.with_daemons({service.name: with_digests(service) for service in release.built(own)})
 
 
 def _digest_own_files(root: Path) -> str:
@@ -79,13 +81,21 @@ def _own_settings(service: Data, directory: Path, root: Path) -> Data:
     }
 
 
-def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec) -> ReleaseSpec:
-    """Give each daemon the `layer_key` of the running one if its container is the same, and otherwise a new one."""
+def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> ReleaseSpec:
+    """Give each daemon the `layer_key` of the running one if its container is the same, and otherwise a new one.
+
+    As in `kept_images.py`, another build of the same inputs counts as the same image, unless `pull` asks for it.
+    """
+
+    def is_same(new: ServiceRecord, old: ServiceRecord) -> bool:
+        if not pull and new.container_inputs and old.container_inputs == new.container_inputs:
+            return True
+        return bool(new.container_digest) and old.container_digest == new.container_digest
 
     def key(new: ServiceRecord, old: ServiceRecord | None) -> str | None:
         if old is not None and old.image == new.image:
             return old.layer_key
-        if old is not None and new.container_digest and old.container_digest == new.container_digest:
+        if old is not None and is_same(new, old):
             # A stored release has no key, and its layers are named after its image.
             return old.layer_key or old.image
         return new.container_digest

@@ -380,6 +380,7 @@ class Builder:
             started_at=self._began, seconds=time.time() - self._began, size=merged.size, files=len(merged.entries),
             state=done.state, below=below,
             source_digest=self._versions.source_digest(order.name, done.recipe, done.state),
+            base_source_digest=self._versions.base_source_digest(order.name, done.state),
         )  # fmt: skip
         write_description(place, meta, text)
         write_json(place / "recipe.json", list(map(_redacted, done.recipe)))

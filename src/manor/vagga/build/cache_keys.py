@@ -80,6 +80,11 @@ class Versions:
         ]
         return digest([self.begin(name), sources, others])
 
+    def base_source_digest(self, name: str, result: BuildState) -> str:
+        """Return the `source_digest` of the container that the first step uses. It is empty if there is none."""
+        base = next((step.needs_container for step in self._containers[name].setup), None)
+        return self.source_digest(base, self.recipe(base), result) if base else ""
+
     def begin(self, name: str) -> str:
         """Return the start of the chain. It covers the requested id ranges, not the user's actual maps."""
         container = self._containers[name]

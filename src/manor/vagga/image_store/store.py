@@ -57,6 +57,7 @@ class ImageMeta(msgspec.Struct, frozen=True, kw_only=True):
     state: BuildState
     below: tuple[str, ...] = ()  # the shared layers that have the rest of its files
     source_digest: str = ""  # see `Versions`
+    base_source_digest: str = ""
 
 
 @dataclass(frozen=True, slots=True)
