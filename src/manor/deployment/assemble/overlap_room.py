@@ -5,8 +5,6 @@ Such an update would otherwise wait for a place until its deadline, and be rolle
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from manor.client.connection import Connection
 from manor.deployment.assemble.preflight import find_obstacles
 from manor.deployment.release import BuiltRelease
@@ -36,9 +34,9 @@ def find_crowded_updates(connection: Connection, release: BuiltRelease, role: Ro
 
 def _overlapping_services(connection: Connection, release: BuiltRelease, role: RoleInfo) -> set[str]:
     from manor.deployment.state import facts_of, fetch_state
-    from manor.model.views.guarantees import Effect, find_guarantees
+    from manor.model.views.guarantees import Effect, find_guarantees, find_workers
 
     facts = facts_of(fetch_state(connection, release.name, role, release.spec))
-    # A worker counts too, because it would overlap as soon as it opens a port.
-    guarantees = find_guarantees(release.spec, replace(facts, listening=dict.fromkeys(release.spec.daemons, True)))
-    return {service for guarantee in guarantees if guarantee.effect is Effect.OVERLAP for service in guarantee.services}
+    overlaps = (guarantee for guarantee in find_guarantees(release.spec, facts) if guarantee.effect is Effect.OVERLAP)
+    # A worker counts too, so that the release does not depend on what the nodes have seen of its ports.
+    return {*find_workers(release.spec, facts), *(service for overlap in overlaps for service in overlap.services)}

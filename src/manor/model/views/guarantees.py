@@ -142,6 +142,14 @@ def find_doubled_workers(release: ReleaseSpec, facts: ClusterFacts) -> list[str]
     return [] if project is None else project.doubled_workers
 
 
+def find_workers(release: ReleaseSpec, facts: ClusterFacts) -> list[str]:
+    """Return the services that stop first only because nothing connects to them."""
+    project = _read_project(release, facts)
+    if project is None:
+        return []
+    return [name for name in project.services if pacing.pause_cause(project.role, name) is pacing.PauseCause.WORKER]
+
+
 def find_local_volumes(release: ReleaseSpec, facts: ClusterFacts) -> list[str]:
     """Return the services' volumes that are stored on a single node."""
     project = _read_project(release, facts)
