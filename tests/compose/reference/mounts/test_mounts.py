@@ -9,7 +9,6 @@ import pytest
 
 from tests.compose.deployment import Deployer
 from tests.compose.reference.mounts.cases import CASES, sample
-from tests.compose.reference.mounts.checkout import edits_of
 from tests.compose.reference.mounts.events import EVENTS, Run
 from tests.compose.reference.mounts.recording import read_recording
 from tests.compose.reference.mounts.refusals import User
@@ -38,8 +37,8 @@ def matches(text, patterns):
 
 
 def comparable(cell, case, event):
-    """Return a cell without its writable layer if the event gives the service a new release by editing its files."""
-    is_edited = event.startswith("edit") if case.kind == "source" else case.kind != "host" and edits_of(case, event)
+    """Return a cell without its writable layer if the event edits the source from which its image is built."""
+    is_edited = case.kind == "source" and event.startswith("edit")
     return re.sub(r" ?layer=\w+", "", cell) if is_edited else cell
 
 
