@@ -31,6 +31,7 @@ class Stage:
 
 _SMOKE = (
     "tests/compose/test_deploy.py",
+    "tests/compose/reference/mounts/test_mounts.py",
     "tests/restores/test_trial.py",
     "tests/sequences/test_sequences.py",
     "tests/system/test_upgrade_compose.py",

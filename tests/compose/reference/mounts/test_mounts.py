@@ -85,6 +85,7 @@ def test_the_whole_table(tmp_path):
 
 @pytest.mark.system
 @pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.timeout(1200)
 def test_a_seeded_part_of_the_table(tmp_path):
     compare_with_docker(tmp_path, sample(SEED))
