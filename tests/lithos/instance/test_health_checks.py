@@ -138,6 +138,7 @@ def test_nothing_ready_is_seen_otherwise_over_restarts_and_crashes(machine: Mach
         "prepared_images",
         "network",
         "data_observations",
+        "layers",
     ]
     fields = ["name", "image", "config", "state", "since", "pid", "restarts", "ports", "address", "overlay_address"]
     fields += ["listening", "output", "error", "next_start", "oom_kills", "exit_status", "pending", "waits_for"]
