@@ -14,7 +14,6 @@ from manor.client import wait as waiting
 from manor.client.changes import may_have_arrived
 from manor.client.responses import Responses
 from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import (
     EVERY_S,
     QUICK_S,
@@ -35,6 +34,7 @@ from manor.client.wait import (
 from manor.config.errors import ManorError
 from manor.http.client import Call, Client, ClientError, NoAnswer, NoConnection, Refused
 from manor.model.actions import Action, ActionResult, read_result
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import CurrentSchedule, NodeInfo
 
 MAX_AGE_S: Final = 2.0  # of a response that is used again: someone else may deploy during a build

@@ -14,10 +14,10 @@ from urllib.parse import quote
 import msgspec
 
 from manor.client import wait as waiting
-from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Outcome, Waiting, now, poll, queried_node, retry
 from manor.delivery.progress import Display, say_once
 from manor.http.client import Client
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import NodeInfo
 
 # The least time between two requests grows by half, from the first value to the second.

@@ -13,7 +13,6 @@ REPORT_ARRIVES_WITHIN_S: Final = 10.0  # a healthy node tells the leader of a ch
 REJOINS_WITHIN_S: Final = 15.0  # a verwalter that restarts, as in an upgrade, is in touch with the others again
 SSH_RESPONDS_WITHIN_S: Final = 20.0
 REPORTED_WITHIN_S: Final = 45.0  # enough for an election, and for the new leader to declare a node dead
-RESTART_WITHIN_S: Final = 60.0  # a node that is unreachable or behind for longer has failed
 LEADER_WITHIN_S: Final = 180.0
 ROLLED_BACK_WITHIN_S: Final = 180.0
 SETTLES_WITHIN_S: Final = 300.0  # services start or stop, unless their own limits are longer

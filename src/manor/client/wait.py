@@ -16,9 +16,9 @@ from typing import Final, Generic, TypeAlias, TypeVar
 
 import msgspec
 
-from manor.client.timeouts import RESTART_WITHIN_S
 from manor.config.errors import ManorError, visible
 from manor.http.client import Client, ClientError, NoConnection, Refused
+from manor.model.limits import RESTART_WITHIN_S
 
 EVERY_S: Final = 0.5
 QUIET_S: Final = 3.0  # a shorter wait is not worth a line

@@ -7,7 +7,6 @@ LithosError        exit status 1
     StartDelayed   what it needs is on its way
     DatabaseInUse  it has to wait for another container
       StartsInTurn until that one has shown whether it is a database server
-  RecordError      a corrupt container record
   UsageError       exit status 2
 """
 
@@ -49,7 +48,3 @@ class StartsInTurn(DatabaseInUse):
 
     def __init__(self, message: str) -> None:
         super().__init__(message, volume="")
-
-
-class RecordError(LithosError):
-    """A container record cannot be parsed."""

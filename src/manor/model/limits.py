@@ -13,6 +13,8 @@ TOO_MANY_NODES: Final = (
 INCOMING_CONNECTIONS_MAX: Final = 3 * NODES_MAX + 500
 OPEN_FILES: Final = 8_192  # also for the leader's own connections to every follower
 SCHEDULE_AWAITED_S: Final = 90.0  # then a booting node starts what needs no leader's consent
+# A node that is unreachable or behind for longer than this has failed.
+RESTART_WITHIN_S: Final = 60.0
 
 
 def scaled_timeout(seconds: float, nodes: int) -> float:

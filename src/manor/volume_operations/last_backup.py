@@ -7,10 +7,11 @@ import secrets
 from collections.abc import Sequence
 from urllib.parse import urlencode
 
-from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
+from manor.client.timeouts import SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.http.client import Refused
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import LastBackup
 from manor.model.views.volumes import VolumeInfo
 from manor.volume_operations.access import VolumeAccess

@@ -16,13 +16,14 @@ from manor.client.conditions.volumes import (
     copies_unlisted,
 )
 from manor.client.connection import Connection
-from manor.client.timeouts import RESTART_WITHIN_S, SLOW_POLL_S
+from manor.client.timeouts import SLOW_POLL_S
 from manor.client.wait import Done, Failed, Outcome, Waiting, poll
 from manor.config.errors import ManorError
 from manor.deployment.execute.replicated_volumes import fetch_storage, wait_until_unlisted
 from manor.findings import Finding
 from manor.http.client import NotAuthorised, Refused
 from manor.model.cluster_actions import ForgetVolume
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import Caller, NodeInfo
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.trust.tokens import CLUSTER, Identity

@@ -24,12 +24,12 @@ from manor.lithos import log as own_log_module
 from manor.lithos import process_config
 from manor.lithos.commands.ps import Paint, size, table, tree_lines, uptime
 from manor.lithos.commands.scan import RunningInstance, Tree, Usage
-from manor.lithos.errors import Fatal, RecordError
+from manor.lithos.errors import Fatal
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.formats.processes import VARIABLES_MAX
 from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import Record, RecordStore, decode_record, encode_record, read_status
+from manor.lithos.formats.state import Record, RecordError, RecordStore, decode_record, encode_record, read_status
 from manor.lithos.instance import log_rotation
 from manor.lithos.instance.health_checks import is_in_accept_queue
 from manor.lithos.instance.http_check import parse_status_line

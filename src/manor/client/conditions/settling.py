@@ -8,8 +8,9 @@ from typing import Final
 
 from manor.client.conditions.reports import reported_age_s
 from manor.client.snapshot import ClusterView
-from manor.client.timeouts import RESTART_WITHIN_S, STAYS_UP_S
+from manor.client.timeouts import STAYS_UP_S
 from manor.model.health.instance_history import STABLE_AFTER_MS
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import Cutover, InstanceInfo, Kind, Problem, RoleInfo
 
 _LINGERS_S: Final = 3.0  # `keepalive_time` plus `keepalive_timeout` of the ingress

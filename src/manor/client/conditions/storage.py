@@ -8,8 +8,8 @@ from typing import Final
 import msgspec
 
 from manor.client.snapshot import ClusterSnapshot
-from manor.client.timeouts import RESTART_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
 
 _ERROR_LASTS_S: Final = 30.0

@@ -9,8 +9,9 @@ from typing import Final
 from manor.client.conditions.nodes import due_to_report
 from manor.client.conditions.reports import is_silent, require_reports
 from manor.client.snapshot import ClusterSnapshot
-from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S, RESTART_WITHIN_S
+from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.client.wait import Done, Failed, Outcome, Waiting
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import NodeInfo
 from manor.model.views.volumes import take_inventory
 from manor.volumes.operation import Operation, Phase, Step

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 from manor.client.conditions.runs import setup_finished, volumes_pinned
 from manor.client.connection import Connection
 from manor.client.snapshot import ClusterView
-from manor.client.timeouts import RESTART_WITHIN_S, SETTLES_WITHIN_S
+from manor.client.timeouts import SETTLES_WITHIN_S
 from manor.deployment.queries import fetch_release
 from manor.http.client import Client
+from manor.model.limits import RESTART_WITHIN_S
 from manor.model.release import ReleaseSpec
 
 

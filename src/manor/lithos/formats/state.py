@@ -13,8 +13,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from manor.config.errors import ManorError
 from manor.kernel.files import write_whole
-from manor.lithos.errors import RecordError
 from manor.lithos.formats.container import ContainerConfig, Hook
 from manor.lithos.formats.field_types import InstanceName
 from manor.lithos.formats.processes import entry_of_instance
@@ -28,6 +28,10 @@ from manor.volumes.stores import Store
 
 RECORD_VERSION: Final = 1
 RECORD_BYTES_MAX: Final = 2**20
+
+
+class RecordError(ManorError):
+    """A container record cannot be parsed."""
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True):

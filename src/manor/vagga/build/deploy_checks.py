@@ -48,7 +48,8 @@ def find_warnings(store: Store, image: Image) -> Iterator[str]:
 
 
 def _config_warnings(root: Path, config: str) -> Iterator[str]:
-    from manor.lithos.process_config import ConfigError, read_container
+    from manor.config.errors import ConfigError
+    from manor.lithos.formats.container_file import read_container
 
     try:
         value = read_container(root, config).value
