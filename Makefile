@@ -110,7 +110,7 @@ test-storage:
 
 chaos-storage:
 	@scripts/setup demo test
-	.venv/bin/python -m tests.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %) $(MINUTES:%=--minutes %) $(OR_CANCEL_PASS)
+	.venv/bin/python -m tests.data.storage $(SEED:%=--seed %) $(FAULTS:%=--faults %) $(MINUTES:%=--minutes %) $(OR_CANCEL_PASS)
 
 # Nodes of Debian unstable, and a client on conda-forge's newest Python
 FUTURE = /var/cache/manor-tests/future
@@ -142,7 +142,7 @@ restores:
 # What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
 record-docker:
 	@scripts/setup demo test
-	.venv/bin/python -m tests.compose.reference
+	.venv/bin/python -m tests.deploy.compose.reference
 	.venv/bin/python -m tests.vagga.dockerfiles
 
 simulate: venv
@@ -157,15 +157,15 @@ fuzz: venv
 	.venv/bin/python -m tests.fuzz $(if $(SECONDS),--seconds $(SECONDS)) $(if $(SEED),--seed $(SEED)) $(TARGET) $(ARGS) $(OR_CANCEL_PASS)
 
 # The packages that must work on macOS
-CLIENT = cli client model deployment provision compose packaging http trust config verwalter/ctl kernel/files.py
+CLIENT = cli model deploy http config host/kernel/files.py
 lint: web
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
-	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/shell src/manor/databases scripts .ci packaging)
-	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/container/init.c
+	.venv/bin/shellcheck --external-sources --source-path=SCRIPTDIR $$(grep -rIlE '^.!/.*[/ ](ba)?sh\b' src/manor/host/shell src/manor/host/databases scripts .ci packaging)
+	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/host/container/init.c
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \
-		--exclude /compose/local/ $(CLIENT:%=src/manor/%)
+		--exclude '/(compose/local|builder|demo)/' $(CLIENT:%=src/manor/%)
 	.venv/bin/lint-imports
 	@scripts/node npm run --silent check --prefix web
 

@@ -35,14 +35,14 @@ from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
 from benchmarks.sample_project import STATEFUL_PORT, WEB_PORT, Shape, project_files, write_images, write_source_files
-from manor.demo.cluster import Cluster
-from manor.demo.wait import wait_until
-from tests.compose.applications import orders, storefront
-from tests.compose.applications.images import ORDERS_IMAGES, stand_ins, write_image
-from tests.compose.applications.visitors import Report, visit_through_releases
-from tests.compose.deployment import Deployer
-from tests.demo import docker
-from tests.demo.machines import machines
+from manor.cli.demo.cluster import Cluster
+from manor.cli.demo.wait import wait_until
+from tests.cli.demo import docker
+from tests.cli.demo.machines import machines
+from tests.deploy.compose.applications import orders, storefront
+from tests.deploy.compose.applications.images import ORDERS_IMAGES, stand_ins, write_image
+from tests.deploy.compose.applications.visitors import Report, visit_through_releases
+from tests.deploy.compose.deployment import Deployer
 from tests.vagga.projects import USER, ensure_user
 
 PEER = "Docker Compose"

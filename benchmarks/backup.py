@@ -17,10 +17,10 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.measure import Row, Size
-from manor.backup import restore, take
-from manor.backup.config import BackupConfig, Repository
-from manor.backup.node import Node
-from manor.kernel.file_systems import sync_file_system
+from manor.data.backup import restore, take
+from manor.data.backup.node import Node
+from manor.host.backup_settings import BackupConfig, Repository
+from manor.host.kernel.file_systems import sync_file_system
 
 KEY = "shop/data"
 FILE_BYTES = 1_000_000

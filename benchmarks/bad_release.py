@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.measure import Row, Size
-from tests.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
-from tests.compose.deployment import bare_nodes
+from tests.deploy.compose.bad_releases import deploy_good_release, fail_half_of_the_requests
+from tests.deploy.compose.deployment import bare_nodes
 
 IN_SERVICE_S_MAX = 80  # of which the rule waits 60
 

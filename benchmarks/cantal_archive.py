@@ -28,8 +28,8 @@ from manor.cantal.promql.engine import Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
-from manor.kernel.heap import trim
-from manor.verwalter.ingress.metrics import BUCKETS_S
+from manor.host.kernel.heap import trim
+from manor.ingress.metrics import BUCKETS_S
 
 DAY_MS = 86_400_000
 END_MS = 20_000 * DAY_MS

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.compose.stand_in_images import files_layer
+from tests.deploy.compose.stand_in_images import files_layer
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.vagga.oci_images import busybox_layer, layer
 

@@ -33,11 +33,11 @@ from benchmarks import children
 from benchmarks.measure import Row, Size, cpu_s, seconds
 from benchmarks.simulated_nodes import CLUSTER, LEADER, LEADER_ID, Fleet, SimulatedNode
 from manor.cli.remote import THIS_MACHINE
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.host.kernel import namespaces
 from manor.http.client import Client, ClientError
-from manor.kernel import namespaces
+from manor.http.trust.keys import ClusterKeys, generate_key
 from manor.model.limits import NODES_MAX
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.trust.keys import ClusterKeys, generate_key
 from manor.verwalter.render.node_report import REPORT_EVERY_S
 from manor.verwalter.settings import ElectionTimes
 

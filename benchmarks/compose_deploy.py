@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from tests.compose.deployment import Deployer, bare_nodes, django_project, set_version
+from tests.deploy.compose.deployment import Deployer, bare_nodes, django_project, set_version
 
 ROLLING_S_MAX = 9
 RETIRED_WITHIN_S = 2  # the old instances stop after the command has returned

@@ -23,10 +23,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from benchmarks.measure import Row, Size
-from tests.compose.applications import orders
-from tests.compose.applications.images import stand_ins
-from tests.compose.deployment import Deployer
-from tests.demo.machines import machines
+from tests.cli.demo.machines import machines
+from tests.deploy.compose.applications import orders
+from tests.deploy.compose.applications.images import stand_ins
+from tests.deploy.compose.deployment import Deployer
 from tests.waiting import wait_until
 
 PARTS = ("crash", "stream", "unhealthy", "errors")

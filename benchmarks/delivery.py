@@ -23,9 +23,9 @@ from pathlib import Path
 from benchmarks import children
 from benchmarks.measure import Row, Size, in_turn, seconds
 from manor.cli.projects.push import main
-from manor.kernel import namespaces
-from manor.kernel.file_systems import sync_file_system
-from manor.trust.keys import generate_key
+from manor.host.kernel import namespaces
+from manor.host.kernel.file_systems import sync_file_system
+from manor.http.trust.keys import generate_key
 from manor.vagga.image_store.layers import normalize_layer
 from tests.verwalter.cluster import ALONE, SETTINGS, Cluster, with_sandbox
 from tests.waiting import wait_until

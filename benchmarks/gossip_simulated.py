@@ -15,7 +15,7 @@ from functools import partial
 from benchmarks.measure import Row, Size, seconds
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.messages import Packet, State
-from manor.trust.keys import ClusterKeys, generate_key
+from manor.http.trust.keys import ClusterKeys, generate_key
 from tests.cantal.gossip.simulated_cluster import World
 
 BUDGET_PACKETS = 15.0  # cantal's budget, per second and node

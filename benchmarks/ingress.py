@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from functools import partial
 
 from benchmarks.measure import Row, Size, in_turn
+from manor.ingress.runner import NGINX
 from manor.model.ingress.routes import parse_domain
-from manor.verwalter.ingress.runner import NGINX
-from tests.verwalter.ingress.nginx import Ingress
+from tests.ingress.nginx import Ingress
 from tests.waiting import wait_until
 
 SERVERS = {

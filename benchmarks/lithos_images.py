@@ -19,9 +19,9 @@ from benchmarks.lithos_restart import master, runc_run
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.rootfs import make_rootfs
 from benchmarks.vagga_warm_start import podman_run
-from manor.kernel import cgroups, process
-from manor.lithos.formats.field_types import InstanceName, Span
-from manor.lithos.formats.state import Record
+from manor.host.kernel import cgroups, process
+from manor.host.lithos_files.field_types import InstanceName, Span
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.host import Host, prepare, take_down
 from manor.lithos.instance.start import Request, remove, start
 from manor.lithos.process_config import ContainerConfig, MasterConfig, Places, ProcessEntry, SandboxConfig

@@ -20,7 +20,7 @@ from benchmarks import children
 from benchmarks.lithos_many import SLEEPER, wait_ready
 from benchmarks.lithos_restart import master
 from benchmarks.measure import Row, Size, cpu_s, find_peer, in_turn, seconds
-from manor.kernel import process
+from manor.host.kernel import process
 from manor.model.output_page import OutputQuery
 from manor.verwalter.api.log_search import LogSearch
 

@@ -21,7 +21,7 @@ from benchmarks.lithos_restart import master
 from benchmarks.measure import Row, Size, cpu_s, find_peer, seconds
 from benchmarks.rootfs import make_rootfs
 from benchmarks.vagga_warm_start import podman_run
-from manor.kernel import mounts
+from manor.host.kernel import mounts
 from manor.lithos.process_config import MasterStatus, read_status
 
 SLEEPER = "executable: /bin/sleep\narguments: ['100000']\n"

@@ -23,7 +23,7 @@ from pathlib import Path
 from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.rootfs import make_rootfs
-from manor.kernel import cgroups
+from manor.host.kernel import cgroups
 from manor.lithos.instance.container_exec import request_exec
 from manor.lithos.process_config import read_status
 

@@ -19,7 +19,7 @@ from benchmarks import children
 from benchmarks.lithos_many import MIB, SETTLED_S, SLEEPER, memory_bytes, wait_ready
 from benchmarks.lithos_restart import master
 from benchmarks.measure import Row, Size, cpu_s, seconds
-from manor.kernel import cgroups, process
+from manor.host.kernel import cgroups, process
 from manor.lithos.process_config import InstanceName, InstanceStatus
 
 LINEAR, CONSTANT = 15.0, 2.0  # the most that a figure may grow at ten times the size

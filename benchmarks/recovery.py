@@ -27,14 +27,14 @@ import pytest
 from benchmarks.measure import PeerMissing, Row, Size
 from benchmarks.recovery_pauses import measure_pauses
 from benchmarks.recovery_site import PROJECT, orders, write_project
-from manor.demo.wait import wait_until
-from manor.kernel import process
+from manor.cli.demo.wait import wait_until
+from manor.host.kernel import process
 from manor.model.backup_status import Continuity
 from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
-from tests.backup.test_cluster import s3_repository, sftp_repository
-from tests.compose.deployment import Deployer
-from tests.demo.machines import machines
-from tests.demo.snapshot import installed_tree
+from tests.cli.demo.machines import machines
+from tests.cli.demo.snapshot import installed_tree
+from tests.data.backup.test_cluster import s3_repository, sftp_repository
+from tests.deploy.compose.deployment import Deployer
 
 PARTS = ("rows_on_three", "rows_on_one", "uploads_on_three", "uploads_on_one", "pgbench", "idle", "pauses")
 _SMALL_PARTS = ("rows_on_three", "uploads_on_one", "pgbench", "idle", "pauses")
@@ -43,7 +43,7 @@ _WEED = "/var/cache/manor-tests/backup-servers/s3/bin/weed"
 _VOLUMES_DIRECTORY = "/var/lib/manor/backup/volumes"
 _WITHIN_S = 400
 _DATABASE_PROCESSES = (b"pg_receivewal", b"walsender")
-_NODE_PROCESSES = (b"manor.backup",)
+_NODE_PROCESSES = (b"manor.data.backup",)
 
 
 @dataclass

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.measure import Row, Size
-from tests.backup.continuous.transfers import MariaDb, Redis, Sqlite, open_bank
-from tests.backup.places import ROOT, node_at
-from tests.backup.test_node import configure
+from tests.data.backup.continuous.transfers import MariaDb, Redis, Sqlite, open_bank
+from tests.data.backup.places import ROOT, node_at
+from tests.data.backup.test_node import configure
 from tests.lithos.machine import Machine
 
 _ENGINES = {
@@ -33,8 +33,8 @@ _ENGINES = {
 _INCREMENT = """
 import sys
 from pathlib import Path
-from manor.backup.continuous import increments
-from tests.backup.places import node_at
+from manor.data.backup.continuous import increments
+from tests.data.backup.places import node_at
 increment = increments.back_up_changes(node_at(Path(sys.argv[1])), "shop/data", is_streamable=True)
 sys.exit(increment.obstacle or None)
 """

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.compose.stand_in_images import PATH, files_layer, write_postgres
+from tests.deploy.compose.stand_in_images import PATH, files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 

@@ -29,18 +29,18 @@ from msgspec.structs import replace
 
 from benchmarks.chrooted_postgres import Postgres, install_postgres
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.backup import restore
-from manor.backup.config import WINDOW_S, BackupConfig, Repository
-from manor.backup.continuous import increments, moments, retention, wal_files
-from manor.backup.continuous.base import take_base
-from manor.backup.continuous.model import Listing, Stream
-from manor.backup.continuous.repository import list_continuous
-from manor.backup.continuous.spool import Spool
-from manor.backup.continuous.uploader import UPLOAD_EVERY_S, Uploader
-from manor.backup.model import BackupSnapshot
-from manor.backup.node import Node, now_ms
-from manor.backup.restic import Restic
-from tests.backup.places import node_at
+from manor.data.backup import restore
+from manor.data.backup.continuous import increments, moments, retention, wal_files
+from manor.data.backup.continuous.base import take_base
+from manor.data.backup.continuous.model import Listing, Stream
+from manor.data.backup.continuous.repository import list_continuous
+from manor.data.backup.continuous.spool import Spool
+from manor.data.backup.continuous.uploader import UPLOAD_EVERY_S, Uploader
+from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.node import Node, now_ms
+from manor.data.backup.restic import Restic
+from manor.host.backup_settings import WINDOW_S, BackupConfig, Repository
+from tests.data.backup.places import node_at
 
 _DATA, _UPLOADS = "shop/data", "shop/uploads"
 _HOUR_MS = 3_600_000

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn, seconds
-from manor.ceph.config import CEPH_CONF
-from manor.ceph.pool import MAP_OPTIONS
-from manor.volumes.attached import attached_path
-from tests.storage.testbed import StorageBed, open_testbed
+from manor.host.ceph.config import CEPH_CONF
+from manor.host.ceph.pool import MAP_OPTIONS
+from manor.host.volumes.attached import attached_path
+from tests.data.storage.testbed import StorageBed, open_testbed
 
 _PLAIN_RBD = f"""
 mkdir /mnt/local

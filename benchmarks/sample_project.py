@@ -15,7 +15,7 @@ from typing import Any
 
 import yaml
 
-from tests.compose.stand_in_images import PATH, python_layers
+from tests.deploy.compose.stand_in_images import PATH, python_layers
 from tests.vagga.oci_images import write_layout
 
 WEB_PORT, STATEFUL_PORT = 8000, 8001

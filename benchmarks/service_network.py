@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, in_turn
-from manor.trust.keys import generate_key
+from manor.http.trust.keys import generate_key
 from tests.lithos.network.lan import CONFIGS, Host, Lan, Namespace
 from tests.verwalter import fake_cantal
 from tests.verwalter.cluster import SETTINGS, Cluster

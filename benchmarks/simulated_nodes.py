@@ -31,12 +31,12 @@ from manor.cantal.fanout import messages as fanout
 from manor.cantal.gossip import messages as gossip
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.promql.arrays import Vector
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import sign
 from manor.model import reports, schedule
 from manor.model.limits import scaled_timeout
 from manor.model.schedule_parts import Schedule
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import sign
 from manor.verwalter.election import messages as election
 from manor.verwalter.election import replication
 from manor.verwalter.images import peer_client

@@ -13,8 +13,8 @@ from pathlib import Path
 from benchmarks import children
 from benchmarks.measure import Row, Size, find_peer, in_turn, seconds
 from benchmarks.rootfs import make_rootfs
-from manor.container.launch import BWRAP
-from manor.kernel import cgroups
+from manor.host.container.launch import BWRAP
+from manor.host.kernel import cgroups
 
 CONFIG = """\
 containers:

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks.measure import Row, Size, seconds
-from manor.transfer.channel import Pass, Sender, pull
+from manor.data.transfer.channel import Pass, Sender, pull
 
 
 def _copy(source: Path, target: Path, kind: Pass) -> None:

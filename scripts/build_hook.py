@@ -10,7 +10,7 @@ from typing import Any
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "src"))
-from manor.packaging import sources, targets
+from manor.deploy.packaging import sources, targets
 
 ZIG = "ziglang==0.17.1"
 

@@ -27,8 +27,8 @@ from unittest import mock
 import msgspec
 
 from manor.cli import SUBCOMMANDS
-from manor.compose.keys import ROWS, Treatment
 from manor.config.units import ParseIn, format_duration, parse_size
+from manor.deploy.compose.keys import ROWS, Treatment
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
 
 DOCS = Path(__file__).parents[1] / "docs"

@@ -2,7 +2,7 @@
 
 import errno
 
-from manor.kernel import mounts
+from manor.host.kernel import mounts
 from tests.waiting import wait_until
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from manor.container.launch import INIT
-from manor.kernel.startup import importing
-from manor.packaging.targets import compile_init, local_architecture
+from manor.deploy.packaging.targets import compile_init, local_architecture
+from manor.host.container.launch import INIT
+from manor.host.kernel.startup import importing
 from tests.no_docker import keep_from_docker
 
 pytest_plugins = ["tests.failure_log", "tests.scheduling", "tests.stages.selection", "tests.stages.results"]
@@ -48,7 +48,7 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
     report = yield
-    machines = sys.modules.get("tests.demo.machines")
+    machines = sys.modules.get("tests.cli.demo.machines")
     if report.failed and machines and (text := machines.journals()):
         report.sections.append(("the nodes' journals", text))
     return report

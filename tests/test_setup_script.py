@@ -12,13 +12,13 @@ INPUTS = (
     "pyproject.toml",
     "scripts/write-launchers",
     "packaging/vagga.in",
-    "src/manor/container/init.c",
-    "src/manor/packaging/deb.py",
+    "src/manor/host/container/init.c",
+    "src/manor/deploy/packaging/deb.py",
 )
 
 
 @pytest.mark.parametrize(
-    ("changed", "is_reinstalled"), [("src/manor/packaging/deb.py", False), ("pyproject.toml", True)]
+    ("changed", "is_reinstalled"), [("src/manor/deploy/packaging/deb.py", False), ("pyproject.toml", True)]
 )
 def test_the_launchers_follow_their_template_and_each_installation(tmp_path, changed, is_reinstalled):
     for name in (*INPUTS, ".venv/bin/python", ".venv/bin/pip"):

@@ -1,7 +1,7 @@
 """How a test waits for a condition."""
 
+from manor.cli.demo.wait import POLL_S, WaitTimeout, polls
 from manor.config.errors import ManorError
-from manor.demo.wait import POLL_S, WaitTimeout, polls
 
 # Generous, because the machine may be busy with other tests.
 WITHIN_S = 120.0

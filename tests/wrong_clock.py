@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import clock
+from manor.host.kernel import clock
 
 MONTH_S = 30 * 86_400
 

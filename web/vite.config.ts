@@ -20,7 +20,7 @@ function licences(): Plugin {
 export default defineConfig({
   plugins: [licences()],
   build: {
-    outDir: "../src/manor/pages",
+    outDir: "../src/manor/http/pages",
     emptyOutDir: true,
     target: "es2024",
     assetsInlineLimit: 0,

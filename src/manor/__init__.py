@@ -16,10 +16,10 @@ import posix
 VERSION = "1.1.0"
 
 if sys.platform != "linux":
-    from manor.kernel.platforms import exit_if_linux_only
+    from manor.host.kernel.platforms import exit_if_linux_only
 
     exit_if_linux_only(sys.argv)
 elif not vars(posix).keys() >= {"memfd_create", "pidfd_open", "P_PIDFD"}:
-    from manor.kernel.polyfills import install
+    from manor.host.kernel.polyfills import install
 
     install()

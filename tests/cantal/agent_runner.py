@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from manor.kernel.namespaces import in_network_namespace
+from manor.host.kernel.namespaces import in_network_namespace
 from tests.ports import free_port
 from tests.waiting import wait_until
 

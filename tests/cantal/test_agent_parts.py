@@ -19,7 +19,7 @@ from manor.cantal.gossip.settings import DEFAULTS
 from manor.cantal.gossip.suspicion import Link, MemberStates
 from manor.cantal.gossip.transport import open_socket
 from manor.cantal.membership import Membership
-from manor.trust.keys import ClusterKeys, PurposeKeys
+from manor.http.trust.keys import ClusterKeys, PurposeKeys
 from tests.waiting import wait_until
 
 

@@ -16,9 +16,9 @@ import pytest
 
 from manor.cantal import agent_process
 from manor.cantal.agent_process import AgentProcess
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import sign
-from manor.trust.tokens import make_token
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import sign
+from manor.http.trust.tokens import make_token
 from tests.cantal.agent_runner import Agent, own_network_namespace, running
 from tests.waiting import wait_until
 

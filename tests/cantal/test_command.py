@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from manor.cantal.cli_client import format_series, table
-from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.trust.tokens import make_token
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
+from manor.http.trust.tokens import make_token
 from tests.cantal.agent_runner import DEADLINE_S, WITH_CONTAINERS, Agent, introduce, own_network_namespace, running
 from tests.ports import free_port
 from tests.waiting import wait_until

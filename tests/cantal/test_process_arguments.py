@@ -13,7 +13,7 @@ from manor.http.api_style import FORGIVING
 from manor.http.client import Client
 from manor.http.routes import Route
 from manor.http.service import Service, start
-from manor.trust.tokens import Tokens, make_token
+from manor.http.trust.tokens import Tokens, make_token
 from manor.verwalter.api.forwarding import CantalProxy
 
 CONTAINERS = {"own": "shop:web-a.0", "foreign": "blog:web-a.0", "host": None, "docker": "shop"}

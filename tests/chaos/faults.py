@@ -7,8 +7,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from manor.kernel import cgroups
-from manor.kernel.files import sync_directory
+from manor.host.kernel import cgroups
+from manor.host.kernel.files import sync_directory
 from tests.chaos.nodes import NotApplicable
 from tests.chaos.observer import read_instances
 from tests.wrong_clock import set_clock

@@ -5,7 +5,7 @@ import re
 import time
 from collections import Counter
 
-from manor.demo.load_generator import BALANCER_PORT
+from manor.cli.demo.load_generator import BALANCER_PORT
 from manor.http.client import Client
 from tests.chaos.faults import CORRECTION_HEARD_S
 from tests.chaos.observer import SAMPLE_EVERY_S

@@ -9,8 +9,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from manor.delivery import receiver
-from manor.kernel import cgroups, mounts
+from manor.host.kernel import cgroups, mounts
+from manor.images import receiver
 from tests.chaos.nodes import DAEMONS
 from tests.chaos.observer import read_instances
 

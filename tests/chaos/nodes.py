@@ -9,8 +9,8 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
-from manor.kernel import cgroups, mounts, namespaces
-from manor.kernel.files import remove_tree
+from manor.host.kernel import cgroups, mounts, namespaces
+from manor.host.kernel.files import remove_tree
 from tests.waiting import NODE_ERRORS, wait_until
 from tests.wrong_clock import build_library
 

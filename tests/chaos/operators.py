@@ -14,8 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from manor.demo.example_site import COMMANDS, NAME
-from manor.kernel.files import write_whole
+from manor.cli.demo.example_site import COMMANDS, NAME
+from manor.host.kernel.files import write_whole
 from tests.chaos.faults import holding
 from tests.chaos.nodes import NotApplicable
 

@@ -4,9 +4,9 @@ import contextlib
 import select
 import socket
 
-from manor.kernel import namespaces
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.service_map_file import read_service_map
+from manor.host.kernel import namespaces
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
 from manor.model.cluster_actions import LockVolume, UnlockVolume
 from tests.waiting import NODE_ERRORS, wait_until

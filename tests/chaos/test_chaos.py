@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.compose_example import PORT as COUNTER_PORT
+from manor.cli.demo.compose_example import PORT as COUNTER_PORT
 from manor.http.client import Client
 from manor.model.release import MAX_WAIT_S
 from tests.chaos import faults, invariants, operators, pauses, plan

@@ -10,15 +10,15 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
-from manor.demo import example_site
-from manor.demo.base_image import base_tree
-from manor.demo.cluster import Cluster, clean
-from manor.demo.compose_example import deploy_counter
-from manor.demo.example_site import NAME, GuestBook
-from manor.demo.main import CACHE, exclusive_lock
-from manor.kernel.files import remove_tree
-from manor.packaging.deb import build_package
-from manor.packaging.sources import package_version
+from manor.cli.demo import example_site
+from manor.cli.demo.base_image import base_tree
+from manor.cli.demo.cluster import Cluster, clean
+from manor.cli.demo.compose_example import deploy_counter
+from manor.cli.demo.example_site import NAME, GuestBook
+from manor.cli.demo.main import CACHE, exclusive_lock
+from manor.deploy.packaging.deb import build_package
+from manor.deploy.packaging.sources import package_version
+from manor.host.kernel.files import remove_tree
 from tests.chaos.network import Network
 from tests.chaos.nodes import LEDGER, Node
 from tests.chaos.timeline import Timeline

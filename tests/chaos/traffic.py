@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import aiohttp
 
-from manor.demo.compose_example import PORT as COUNTER_PORT
-from manor.demo.load_generator import BALANCER_PORT
+from manor.cli.demo.compose_example import PORT as COUNTER_PORT
+from manor.cli.demo.load_generator import BALANCER_PORT
 
 WITHIN_S = 10.0
 RETRY_S = 1.0

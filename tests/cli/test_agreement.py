@@ -10,11 +10,11 @@ from manor.cli.project import ProjectSelection
 from manor.cli.projects import run
 from manor.cli.runner import Context
 from manor.cli.services import exec
-from manor.client.snapshot import ClusterView
+from manor.deploy.client.snapshot import ClusterView
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import Inventory, VolumeInfo
 from tests.cli.test_commands import nodes, schedule
-from tests.client.responses import decoding
+from tests.deploy.client.responses import decoding
 
 
 @pytest.fixture(autouse=True)

@@ -7,12 +7,12 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.nodes.alerts import main, parse_receiver
+from manor.deploy.provision import planning, receivers
+from manor.deploy.provision.clusters import ClusterFile, Host
+from manor.deploy.provision.node_store import RECEIVERS, NodeStore
+from manor.deploy.provision.record import AlertReceiver
 from manor.http.client import Client
-from manor.provision import planning, receivers
-from manor.provision.clusters import ClusterFile, Host
-from manor.provision.node_store import RECEIVERS, NodeStore
-from manor.provision.record import AlertReceiver
-from manor.trust.keys import generate_key
+from manor.http.trust.keys import generate_key
 from tests.cantal.agent_runner import Agent, running
 from tests.cantal.alerting.receivers import mail_server
 

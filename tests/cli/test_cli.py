@@ -15,8 +15,8 @@ from manor.cli import project
 from manor.cli.nodes import status
 from manor.cli.services import logs, tunnel
 from manor.config.errors import ManorError
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.http.client import Client, Failover, NoConnection
-from manor.provision.clusters import Cluster, ClusterFile, Host
 
 
 def test_an_unknown_subcommand_is_usage_and_help_lists_all(capsys: pytest.CaptureFixture[str]) -> None:

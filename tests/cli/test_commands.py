@@ -16,21 +16,21 @@ import yaml
 from manor import cli
 from manor.cli.project import ProjectSelection
 from manor.cli.services import cp
-from manor.client.snapshot import ClusterView
-from manor.compose.local.background import BackgroundRun, LocalService, RunState
-from manor.compose.records import recorded_external_volumes
 from manor.config.errors import ManorError
-from manor.deployment.plan.review import check_manual_counts
-from manor.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
-from manor.kernel.signal_numbers import LinuxSignal
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.compose.local.background import BackgroundRun, LocalService, RunState
+from manor.deploy.compose.records import recorded_external_volumes
+from manor.deploy.deployment.plan.review import check_manual_counts
+from manor.deploy.deployment.runs.one_off import OneOff, deployed_setup, plan_one_off
+from manor.deploy.provision.clusters import Cluster, ClusterFile
+from manor.host.kernel.signal_numbers import LinuxSignal
 from manor.model.ingress.routes import declared_routes
 from manor.model.reports import CommandContainer
 from manor.model.responses import Leader, NodeInfo, Problem, Status
 from manor.model.role_state import Setup
 from manor.model.schedule_parts import Schedule
 from manor.model.views.releases import ReleaseInfo
-from manor.provision.clusters import Cluster, ClusterFile
-from tests.client.responses import decoding, release_base
+from tests.deploy.client.responses import decoding, release_base
 
 SETUPS = {"db": {"image": "db.1", "config": "/c", "volumes": ["data"]}, "web": {"image": "web.1", "config": "/c"}}
 

@@ -1,7 +1,7 @@
 """The output of `manor config` deploys as its input does."""
 
 from manor.cli.develop import config
-from tests.compose.test_compiler import Compiled
+from tests.deploy.compose.test_compiler import Compiled
 
 PROJECT = """
 name: shop

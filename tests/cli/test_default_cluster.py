@@ -8,9 +8,9 @@ import pytest
 from manor import cli
 from manor.cli import project
 from manor.cli.default_cluster import default_cluster
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host, NoCluster
 from manor.http.client import Client, NoConnection
-from manor.provision.clusters import Cluster, ClusterFile, Host, NoCluster
-from tests.client.responses import decoding_method
+from tests.deploy.client.responses import decoding_method
 
 
 @pytest.fixture(autouse=True)

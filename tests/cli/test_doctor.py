@@ -9,8 +9,8 @@ import pytest
 from manor.cli import doctor
 from manor.cli.doctor import cluster, machine, resource_limits
 from manor.cli.doctor.machine import cluster_key
-from manor.findings import Severity
-from manor.kernel import cgroups
+from manor.config.findings import Severity
+from manor.host.kernel import cgroups
 
 
 def test_every_requirement_has_a_line_and_only_a_lacking_one_fails(capsys):
@@ -34,7 +34,7 @@ def test_an_old_bubblewrap_is_reported_with_the_options_it_lacks(tmp_path, monke
     bwrap = tmp_path / "bwrap"
     bwrap.write_text("#!/bin/sh\necho --bind SRC DEST --perms OCTAL --size BYTES\n")
     bwrap.chmod(0o755)
-    monkeypatch.setattr("manor.container.launch.BWRAP", str(bwrap))
+    monkeypatch.setattr("manor.host.container.launch.BWRAP", str(bwrap))
     finding = next(machine.launcher())
     assert finding.severity is Severity.ERROR
     assert "lacks --bind-fd, --ro-bind-fd;" in finding.message
@@ -54,7 +54,7 @@ def test_a_controller_that_systemd_has_not_enabled_is_reported(tmp_path, monkeyp
 
 
 def test_only_a_node_needs_a_cluster_key(tmp_path, monkeypatch):
-    monkeypatch.setattr("manor.trust.keys.CLUSTER_KEY_FILE", tmp_path / "cluster.key")
+    monkeypatch.setattr("manor.http.trust.keys.CLUSTER_KEY_FILE", tmp_path / "cluster.key")
     monkeypatch.setattr("manor.cli.doctor.machine.DEFAULT_MASTER_CONFIG", tmp_path / "master.yaml")
     assert [finding.severity.name for finding in cluster_key()] == ["PASSED"]
     (tmp_path / "master.yaml").touch()

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.protocol import Response
 from manor.cli.access import env
-from manor.compose.env_entries import join_file, split_file
+from manor.data.backup.protocol import Response
+from manor.deploy.compose.env_entries import join_file, split_file
 from manor.model.stored_env import EnvBackup, ProjectEnv
 from tests.cli.test_followed_remedies import BUILDS, COMPOSE, Shop
 
@@ -33,7 +33,7 @@ def back_up(shop, clusters):
         entries = split_file(".env", f"FROM={getattr(request, 'id', '')}".encode(), "env")
         return Response(env_backups=backups, env=ProjectEnv(entries=entries))
 
-    shop.monkeypatch.setattr("manor.volume_operations.backup_nodes.call", call)
+    shop.monkeypatch.setattr("manor.data.volume_operations.backup_nodes.call", call)
 
 
 def test_a_restore_does_not_choose_between_clusters(shop):

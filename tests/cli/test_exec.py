@@ -12,11 +12,11 @@ from manor.cli.projects import kill
 from manor.cli.services import exec as manor_exec
 from manor.cli.services import top
 from manor.config.errors import ManorError
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.remote import THIS_MACHINE
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.provision.clusters import Cluster
-from manor.provision.remote import THIS_MACHINE
-from tests.client.responses import decoding
+from tests.deploy.client.responses import decoding
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.machine import BIN, SLEEPER
 

@@ -14,21 +14,21 @@ import pytest
 import yaml
 
 from manor.cli.access import ci
-from manor.delivery import build_protocol
-from manor.deployment.assemble import build_images, compose_project, node_build
-from manor.deployment.release import DeployFailed
-from manor.lithos.formats.default_sandbox import DefaultSandbox
+from manor.deploy.deployment.assemble import build_images, compose_project, node_build
+from manor.deploy.deployment.release import DeployFailed
+from manor.deploy.provision.ci_logins import CiLogin
+from manor.deploy.provision.record import parse_tokens
+from manor.deploy.provision.sandboxes import widen
+from manor.host.lithos_files.default_sandbox import DefaultSandbox
+from manor.images import build_protocol
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.model.protocol import PROTOCOL
 from manor.model.reports import CONTAINER_FORMAT
 from manor.model.stored_env import ClusterEnv, EnvEdit, ProjectEnv, merge_envs, revise_entries
-from manor.provision.ci_logins import CiLogin
-from manor.provision.record import parse_tokens
-from manor.provision.sandboxes import widen
 from manor.vagga import builder_choice
-from tests.client.responses import release_base
-from tests.client.troubled_cluster import LEADER, WORKER, TroubledCluster
-from tests.client.troubled_nodes import VOLUME, add_backups, add_volume, pin_of_volume
+from tests.deploy.client.responses import release_base
+from tests.deploy.client.troubled_cluster import LEADER, WORKER, TroubledCluster
+from tests.deploy.client.troubled_nodes import VOLUME, add_backups, add_volume, pin_of_volume
 from tests.verwalter.scheduler.simulated_cluster import edit_input
 
 BUILDS = "the build has started"
@@ -51,7 +51,7 @@ class Shop(TroubledCluster):
         monkeypatch.delenv("COMPOSE_PROJECT_NAME")
         monkeypatch.setattr(compose_project, "needs_node", lambda *_: False)
         monkeypatch.setattr(compose_project, "build_role_images", self._build)
-        monkeypatch.setattr("manor.compose.encryption.encrypt_secret", lambda *_: "ciphertext")
+        monkeypatch.setattr("manor.deploy.compose.encryption.encrypt_secret", lambda *_: "ciphertext")
         for name in PROJECTS:
             self.posts[f"/v1/projects/{name}/env/edit"] = lambda edit, name=name: self._edit(name, edit)
         Path("compose.yaml").write_text(COMPOSE)

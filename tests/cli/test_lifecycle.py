@@ -6,17 +6,17 @@ import msgspec
 import pytest
 
 from manor.cli.services import ps
-from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.execute import scaling
-from manor.deployment.runs.dependencies import Dependency, plan_dependencies, start_dependencies
-from manor.deployment.runs.exits import Exit, ExitWatch
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.deployment.execute import scaling
+from manor.deploy.deployment.runs.dependencies import Dependency, plan_dependencies, start_dependencies
+from manor.deploy.deployment.runs.exits import Exit, ExitWatch
 from manor.model.responses import InstanceInfo, JobInfo, JobRun, NodeInfo, RoleInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import ServiceStatus
 from tests.cli.test_commands import nodes, schedule
-from tests.client.clock import virtual_clock as virtual_clock
+from tests.deploy.client.clock import virtual_clock as virtual_clock
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 

@@ -9,15 +9,15 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from manor.cli.services import logs
+from manor.host.lithos_files.output import part, times_of
 from manor.http.client import NoAnswer, Refused
 from manor.http.errors import HttpProblem
-from manor.lithos.formats.output import part, times_of
+from manor.ingress.access_log import AccessLog
 from manor.model.output_page import OutputLine
 from manor.verwalter.api import log_search
 from manor.verwalter.api.logs import LogHandlers
-from manor.verwalter.ingress.access_log import AccessLog
 from manor.verwalter.settings import Ingress
-from tests.client.responses import decoding
+from tests.deploy.client.responses import decoding
 
 
 class Node:
@@ -116,7 +116,7 @@ def test_a_time_range_is_complete_and_ordered_across_pages_instances_and_nodes(n
 @pytest.mark.parametrize("seed", range(10))
 def test_context_equals_a_naive_search_wherever_blocks_and_pages_end(node, run, monkeypatch, seed):
     rng = random.Random(seed)
-    monkeypatch.setattr("manor.lithos.formats.output.BLOCK_BYTES", rng.randrange(30, 300))
+    monkeypatch.setattr("manor.host.lithos_files.output.BLOCK_BYTES", rng.randrange(30, 300))
     monkeypatch.setattr(log_search, "PAGE_WITHIN_S", 0)
     lines = [f"é{number}{'error' * (rng.random() < 0.03)}" for number in range(500)]
     data, context = "".join(f"{line}\n" for line in lines).encode(), seed % 4

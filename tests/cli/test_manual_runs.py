@@ -8,11 +8,11 @@ import pytest
 from manor.cli.nodes.removal import NodeRemoval
 from manor.cli.projects import kill, run, scale
 from manor.cli.services import run_containers
-from manor.client.snapshot import ClusterView
-from manor.delivery.progress import LinesDisplay
-from manor.deployment.plan.steps import Plan
-from manor.provision.clusters import Host
-from tests.deployment.scheduled_cluster import ScheduledCluster
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.plan.steps import Plan
+from manor.deploy.provision.clusters import Host
+from manor.images.progress import LinesDisplay
+from tests.deploy.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
 
 ROLES = """schema: 1

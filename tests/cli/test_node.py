@@ -9,20 +9,20 @@ import pytest
 from manor.cli.data.volumes import Volumes
 from manor.cli.doctor.cluster import check_size
 from manor.cli.nodes.removal import NodeRemoval
-from manor.client import wait
 from manor.config.errors import ManorError
-from manor.delivery.progress import LinesDisplay
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.submission import Operations
+from manor.deploy.client import wait
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
+from manor.deploy.provision.errors import SetupFailed
+from manor.deploy.provision.forgetting import view_of
 from manor.http.client import Refused
+from manor.images.progress import LinesDisplay
 from manor.model.responses import Leader, NodeInfo, NodeMode, Status
 from manor.model.schedule_parts import Schedule
-from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.provision.errors import SetupFailed
-from manor.provision.forgetting import view_of
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.submission import Operations
-from manor.volumes.operation import Operation, Step
-from tests.client.clock import VirtualClock
-from tests.client.responses import decoding
+from manor.model.volumes.operation import Operation, Step
+from tests.deploy.client.clock import VirtualClock
+from tests.deploy.client.responses import decoding
 
 
 def view(pins=None, copies="", **states):

@@ -8,18 +8,18 @@ import pytest
 
 from manor.cli.nodes import drain
 from manor.cli.nodes import reboot as node_reboot
-from manor.client import changes, wait
 from manor.config.errors import ManorError
-from manor.deployment.nodes.drain import describe_residents
-from manor.kernel import pending_reboot
+from manor.deploy.client import changes, wait
+from manor.deploy.deployment.nodes.drain import describe_residents
+from manor.deploy.provision.clusters import Host
+from manor.deploy.provision.remote import RemoteFailed
+from manor.host.kernel import pending_reboot
 from manor.model.cluster_actions import DrainNode
 from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes
-from manor.provision.clusters import Host
-from manor.provision.remote import RemoteFailed
-from manor.volumes.replication import PoolHealth
-from tests.client.responses import decoding_method
+from manor.model.volumes.replication import PoolHealth
+from tests.deploy.client.responses import decoding_method
 from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, running, settle, simulate
 

@@ -12,7 +12,7 @@ import manor
 from manor import cli
 from manor.cli.runner import Command, _common_options
 from manor.cli.suggestions import complete_commands
-from manor.compose.extension import ProjectExtension, ServiceExtension, VolumeExtension, schema_of
+from manor.deploy.compose.extension import ProjectExtension, ServiceExtension, VolumeExtension, schema_of
 from tests.docs.pages import DOCS
 
 SOURCE = Path(manor.__file__).parent

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from manor.cli.data import backup_restore
-from manor.client.snapshot import NoLeader
-from tests.client.test_connection import agent_with
+from manor.deploy.client.snapshot import NoLeader
+from tests.deploy.client.test_connection import agent_with
 
 OPTIONS = SimpleNamespace(
     project_name=None,

@@ -7,8 +7,8 @@ import pytest
 from manor import cli
 from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
-from manor.client import changes
 from manor.config.errors import ManorError
+from manor.deploy.client import changes
 from manor.http.client import NoConnection
 from manor.model.schedule_parts import Schedule
 

@@ -10,12 +10,12 @@ from manor.cli.access import sandbox
 from manor.config.dialect import LITHOS
 from manor.config.errors import ConfigError, ManorError
 from manor.config.loader import load
+from manor.deploy.provision.revocation import Revocation, is_equivalent, narrow
+from manor.deploy.provision.sandboxes import widen
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT, SandboxConfig
 from manor.model.allowances import Allowances
-from manor.provision.revocation import Revocation, is_equivalent, narrow
-from manor.provision.sandboxes import widen
 from manor.verwalter.default_sandbox import describe_default_sandbox
-from tests.compose.test_compiler import Compiled
+from tests.deploy.compose.test_compiler import Compiled
 
 NEEDY = """
 services:

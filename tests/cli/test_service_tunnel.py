@@ -1,4 +1,4 @@
-"""Both ends of `manor tunnel`, without SSH between them. `tests/compose/test_deploy.py` uses it on real nodes."""
+"""Both ends of `manor tunnel`, without SSH between them. `tests/deploy/compose/test_deploy.py` has real nodes."""
 
 import inspect
 import random
@@ -12,7 +12,7 @@ import pytest
 from manor.cli.services import port_relay
 from manor.cli.services.service_tunnel import listen, main, relay
 from manor.config.errors import ManorError
-from manor.kernel.namespaces import in_network_namespace
+from manor.host.kernel.namespaces import in_network_namespace
 from tests.cantal.agent_runner import own_network_namespace
 
 ADDRESS = "10.99.0.1"

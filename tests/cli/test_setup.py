@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.cluster import Cluster, CommandFailed
-from manor.demo.example_site import build_package
+from manor.cli.demo.cluster import Cluster, CommandFailed
+from manor.cli.demo.example_site import build_package
 from manor.http.ssh import session_command
-from tests.demo.machines import machines
+from tests.cli.demo.machines import machines
 from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]

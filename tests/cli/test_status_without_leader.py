@@ -3,10 +3,10 @@
 from types import SimpleNamespace
 
 from manor.cli.nodes import status
+from manor.deploy.provision.clusters import Host
 from manor.http.client import NoConnection
 from manor.model.responses import Problem, Problems, Status
-from manor.provision.clusters import Host
-from tests.client.responses import decoding
+from tests.deploy.client.responses import decoding
 
 NODES = {
     "a": {"self": True},

@@ -5,9 +5,9 @@ import struct
 
 import pytest
 
-from manor.ceph.config import is_aes_key, new_key
 from manor.cli.data.storage_enable import read_key
 from manor.config.errors import ManorError
+from manor.host.ceph.config import is_aes_key, new_key
 
 KEYRING = '[client.admin]\n\tkey = {other}\n[client.manor]\n\tcaps mon = "profile rbd"\n\tkey = {key}\n'
 

@@ -9,19 +9,19 @@ import msgspec
 import pytest
 
 from manor import cli
+from manor.deploy.provision.clusters import Cluster
+from manor.host.lithos_files.default_sandbox import DefaultSandbox
 from manor.http.access import check_permission, check_scope
 from manor.http.client import Answer, Client, Refused
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request
 from manor.http.routes import RouteTable, Suffixes
-from manor.lithos.formats.default_sandbox import DefaultSandbox
-from manor.provision.clusters import Cluster
-from manor.trust.tokens import Identity
+from manor.http.trust.tokens import Identity
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.routes import routes
 from manor.verwalter.images.routes import DeliveryApi
-from tests.deployment.test_plan import kind, project  # noqa: F401  fixtures
+from tests.deploy.deployment.test_plan import kind, project  # noqa: F401  fixtures
 
 ROLES = ("viewer", "operator", "deployer", "admin")
 NOT_AUTHORISED = 5
@@ -135,7 +135,7 @@ def guard(project, monkeypatch):  # noqa: F811
     monkeypatch.setattr(Client, "ask", lambda _client, *request, **_: guard.ask(*request))
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: Client("node1", token="token"))
     monkeypatch.setattr(Cluster, "remote", lambda *_: pytest.fail("the command needs a shell on a node"))
-    monkeypatch.setattr("manor.client.conditions.updates.SEEN_WITHIN_S", 0)
+    monkeypatch.setattr("manor.deploy.client.conditions.updates.SEEN_WITHIN_S", 0)
     guard.project = project
     return guard
 

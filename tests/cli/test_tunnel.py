@@ -15,9 +15,9 @@ import pytest
 from manor.cli.services import logs, port_relay
 from manor.cli.services.tunnel import tunnel
 from manor.config.errors import ManorError
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.http.client import Client
 from manor.http.cookie_filter import CookieFilter
-from manor.provision.clusters import Cluster, ClusterFile, Host
 
 SSH = f"""
 import runpy, socket, sys, threading

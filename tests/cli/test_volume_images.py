@@ -7,13 +7,13 @@ import pytest
 
 from manor.cli.data import volumes
 from manor.config.errors import ManorError
-from manor.findings import warn
+from manor.config.findings import warn
+from manor.data.volume_operations import remove
 from manor.model.responses import Caller
 from manor.model.schedule_parts import Schedule
 from manor.model.views.storage import ReplicatedVolume
-from manor.volume_operations import remove
-from manor.volumes.replication import PoolHealth
-from tests.client.responses import decoding
+from manor.model.volumes.replication import PoolHealth
+from tests.deploy.client.responses import decoding
 
 ADMIN = Caller(name="me", role="admin", acts_on=[])
 

@@ -5,7 +5,7 @@ import sys
 
 import msgspec
 
-from manor.packaging.sources import SHARE
+from manor.deploy.packaging.sources import SHARE
 from tests.system.releases import FOURTH, require
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input
 from tests.verwalter.scheduler.test_one_writer import release, start

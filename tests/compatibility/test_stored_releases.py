@@ -15,15 +15,15 @@ import yaml
 
 from manor import cli
 from manor.cli.projects import deploy
-from manor.compose import encryption
-from manor.compose.desktop_files import DESKTOP_FILES
-from manor.delivery.errors import NameTaken
-from manor.delivery.releases import Releases, check_metadata
-from manor.deployment.assemble import compose_project, image_volumes, native_project
-from manor.deployment.execute import upload
+from manor.deploy.compose import encryption
+from manor.deploy.compose.desktop_files import DESKTOP_FILES
+from manor.deploy.deployment.assemble import compose_project, image_volumes, native_project
+from manor.deploy.deployment.execute import upload
+from manor.deploy.provision.clusters import Cluster, ClusterFile
 from manor.http.client import Refused
+from manor.images.releases import Releases, check_metadata
+from manor.model.delivery_errors import NameTaken
 from manor.model.protocol import PROTOCOL
-from manor.provision.clusters import Cluster, ClusterFile
 from manor.vagga.image_store.location import find_store
 from manor.verwalter.default_sandbox import DefaultSandbox
 

@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from manor.compose.parser.loader import Selection, load_project
-from manor.compose.parser.model import Diagnostics
 from manor.config import files
+from manor.deploy.compose.parser.loader import Selection, load_project
+from manor.deploy.compose.parser.model import Diagnostics
 from manor.vagga.errors import SetupError
 from manor.vagga.run.environ_file import decode_environ_file
 

@@ -2,7 +2,7 @@
 
 import json
 
-from manor.ports import VERWALTER_PORT
+from manor.config.ports import VERWALTER_PORT
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.docs.procedures import Computer
 from tests.vagga.oci_images import busybox_layer, layer, write_layout

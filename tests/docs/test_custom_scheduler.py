@@ -11,7 +11,7 @@ import yaml
 
 from manor.verwalter.render import renderer
 from manor.verwalter.render.deployer import variables_of_node
-from tests.demo.snapshot import installed_machines
+from tests.cli.demo.snapshot import installed_machines
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.docs.procedures import Computer
 from tests.waiting import NODE_ERRORS, wait_until

@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
-from manor.delivery.build_protocol import ENABLED_FILE
-from tests.compose.stand_in_images import files_layer
-from tests.demo.machines import machines
+from manor.images.build_protocol import ENABLED_FILE
+from tests.cli.demo.machines import machines
+from tests.deploy.compose.stand_in_images import files_layer
 from tests.docs import ci_jobs
 from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.lithos.stand_ins.images import unpacked_packages

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.cluster import Cluster
-from manor.provision.packages import fetch_dependencies
-from tests.demo.snapshot import installed_machines
+from manor.cli.demo.cluster import Cluster
+from manor.deploy.provision.packages import fetch_dependencies
+from tests.cli.demo.snapshot import installed_machines
 from tests.docs.pages import write_files
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -9,7 +9,7 @@ from manor.cli import SUBCOMMANDS
 from tests.docs.pages import DOCS, write_files
 
 PAGES = sorted(DOCS.rglob("*.md"))
-OPTIONS = """<!-- generated: defaults manor.deployment.manifest:ProjectRole -->
+OPTIONS = """<!-- generated: defaults manor.deploy.deployment.manifest:ProjectRole -->
 
 | Option | Default | Description |
 |---|---|---|

@@ -5,17 +5,17 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.protocol import Response
 from manor.cli import doctor
 from manor.cli.doctor import cluster as checks
 from manor.cli.doctor import problems, production
 from manor.config.errors import ManorError
+from manor.data.backup.protocol import Response
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.model.backup_status import Drill, NodeBackups, VolumeBackupStatus
 from manor.model.responses import NodeInfo, Problem
 from manor.model.schedule_parts import Schedule
-from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes
 from tests.docs.pages import DOCS, commands, is_shown
 
 PAGE = (DOCS / "howto/production.md").read_text()

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from manor.cli.demo import load_generator, main
+from manor.cli.demo.cluster import Cluster
+from manor.cli.demo.example_site import EXAMPLE, GuestBook, build_environment, build_package
 from manor.config.errors import ManorError
-from manor.demo import load_generator, main
-from manor.demo.cluster import Cluster
-from manor.demo.example_site import EXAMPLE, GuestBook, build_environment, build_package
-from tests.demo.machines import machines
+from tests.cli.demo.machines import machines
 from tests.docs.pages import commands, is_shown
 from tests.waiting import NODE_ERRORS, wait_until
 

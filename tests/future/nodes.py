@@ -6,11 +6,11 @@ import time
 from pathlib import Path
 from unittest import mock
 
-from manor.delivery import build_protocol
-from manor.demo import base_image
-from manor.kernel.files import remove_tree
-from manor.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES, INGRESS_PACKAGES
-from tests.storage.nodes import add_stand_ins
+from manor.cli.demo import base_image
+from manor.deploy.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES, INGRESS_PACKAGES
+from manor.host.kernel.files import remove_tree
+from manor.images import build_protocol
+from tests.data.storage.nodes import add_stand_ins
 
 _CACHE = Path("/var/cache/manor-tests/future/nodes")
 _KEPT_S = 20 * 3600  # so each night has that day's packages

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.compose.applications import orders
-from tests.compose.applications.images import stand_ins
-from tests.compose.deployment import DOMAIN, bare_nodes
+from tests.data.storage.testbed import StorageBed
+from tests.deploy.compose.applications import orders
+from tests.deploy.compose.applications.images import stand_ins
+from tests.deploy.compose.deployment import DOMAIN, bare_nodes
 from tests.future.nodes import adapt_to_this_kernel, unstable_tree
-from tests.storage.testbed import StorageBed
 from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(3600)]

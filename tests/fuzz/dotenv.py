@@ -5,11 +5,11 @@ import re
 
 from hypothesis import strategies as st
 
-from manor.compose.parser.dotenv import parse_env
-from manor.compose.parser.model import Diagnostics
 from manor.config.errors import ConfigError
 from manor.config.expansion import CHARACTERS_MAX
 from manor.config.syntax_errors import decoded
+from manor.deploy.compose.parser.dotenv import parse_env
+from manor.deploy.compose.parser.model import Diagnostics
 from tests.fuzz.interpolation import VARIABLES
 from tests.fuzz.mutations import SPLICES, pumped, splice, texts
 

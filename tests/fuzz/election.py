@@ -6,8 +6,8 @@ from collections import deque
 import msgspec
 from hypothesis import strategies as st
 
+from manor.http.trust.keys import ClusterKeys
 from manor.model.schedule import Stamp
-from manor.trust.keys import ClusterKeys
 from manor.verwalter.election import messages as m
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.node import Node

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from manor.cantal.gossip import messages as m
 from manor.cantal.gossip.codec import Codec, Refusal, encode_payload
 from manor.cantal.gossip.core import Gossip
-from manor.trust.keys import ClusterKeys
+from manor.http.trust.keys import ClusterKeys
 from tests.fuzz.mutations import EDITS, SPLICES, edit_cbor, splice
 
 KEYS = ClusterKeys([bytes(32)]).purpose("gossip")

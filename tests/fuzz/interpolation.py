@@ -1,6 +1,6 @@
 """Compose interpolation: only a one-line ValueError, bounded output, and escaping round-trips."""
 
-from manor.compose.parser.interpolation import VALUE_LENGTH_MAX, interpolate
+from manor.deploy.compose.parser.interpolation import VALUE_LENGTH_MAX, interpolate
 from tests.fuzz.mutations import pumped, texts
 
 VARIABLES = {"SET": "$EMPTY", "EMPTY": "", "BIG": "x" * 100_000}

@@ -5,9 +5,9 @@ import re
 
 from hypothesis import strategies as st
 
-from manor.delivery.errors import ImageMalformed
-from manor.delivery.manifest import Manifest, parse
-from manor.delivery.names import unescape_path
+from manor.images.manifest import Manifest, parse
+from manor.model.delivery_errors import ImageMalformed
+from manor.model.path_names import unescape_path
 from tests.fuzz.mutations import INDEX, SPLICES, splice
 
 HASH = b"ab" * 32

@@ -11,7 +11,7 @@ from manor.cantal.gossip.codec import Codec, Refusal, encode_payload
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import News, Packet, Send
 from manor.cantal.integrations.statsd import Statsd, StatsdConfig
-from manor.compose.parser.interpolation import interpolate
+from manor.deploy.compose.parser.interpolation import interpolate
 from manor.verwalter.election import messages
 from tests.fuzz import election, gossip, statsd
 from tests.fuzz.mutations import shared_references

@@ -10,13 +10,13 @@ from functools import partial
 
 import pytest
 
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.host.kernel.namespaces import in_network_namespace
 from manor.http.auth import on_behalf_of
 from manor.http.client import Client, NoConnection
-from manor.kernel.namespaces import in_network_namespace
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import sign
-from manor.trust.tokens import Identity, make_token
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import sign
+from manor.http.trust.tokens import Identity, make_token
 from tests.cantal.agent_runner import own_network_namespace
 from tests.waiting import wait_until
 

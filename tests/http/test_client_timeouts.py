@@ -4,12 +4,12 @@ import socket
 
 import pytest
 
-from manor.client.connection import Connection
+from manor.deploy.client.connection import Connection
 from manor.http.client import Client, NoAnswer
 from manor.model.actions import Restart
 from manor.verwalter.api import actions, forwarding
 from manor.verwalter.durability import MAJORITY_WITHIN_S
-from tests.client.clock import virtual_clock as virtual_clock
+from tests.deploy.client.clock import virtual_clock as virtual_clock
 
 
 def timeout_of(request, **settings):

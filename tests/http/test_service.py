@@ -23,9 +23,9 @@ from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.http.service import AuditRecord, Service, start
 from manor.http.static_files import single_page_application
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import RequestVerifier, sign
-from manor.trust.tokens import TokenEntry, Tokens, make_token
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import RequestVerifier, sign
+from manor.http.trust.tokens import TokenEntry, Tokens, make_token
 
 KEYS = ClusterKeys.parse("07" * 32, "k").purpose("node-report")
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.field_types import InstanceName, Span
-from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.field_types import InstanceName, Span
+from manor.host.lithos_files.processes import ProcessEntry
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import resolve_instance
 from manor.lithos.validation.results import ConfigIssue, DesiredState, Instance
 

@@ -16,11 +16,11 @@ from typing import Any
 import pyrage
 import yaml
 
-from manor.kernel import cgroups, mounts, namespaces
-from manor.kernel.files import write_whole
-from manor.lithos.formats.output import output_files
-from manor.lithos.formats.sandbox import DEFAULT_SANDBOX_TEXT
-from manor.lithos.formats.state import InstanceStatus, MasterStatus, Record, RecordStore, read_status
+from manor.host.kernel import cgroups, mounts, namespaces
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.output import output_files
+from manor.host.lithos_files.sandbox import DEFAULT_SANDBOX_TEXT
+from manor.host.lithos_files.state import InstanceStatus, MasterStatus, Record, RecordStore, read_status
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
 from tests.waiting import wait_until
 

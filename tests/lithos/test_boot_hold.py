@@ -6,11 +6,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from manor.host.lithos_files.applied_schedule import ScheduledDaemon
+from manor.host.lithos_files.container import DataVolume, Persistent
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.state import InstanceStatus
 from manor.lithos.boot_hold import BootHold
-from manor.lithos.formats.applied_schedule import ScheduledDaemon
-from manor.lithos.formats.container import DataVolume, Persistent
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.state import InstanceStatus
 from manor.model.limits import SCHEDULE_AWAITED_S
 from tests.lithos.desired_state import container, entry, instance
 

@@ -6,10 +6,10 @@ import signal
 
 import pytest
 
+from manor.host.lithos_files.container import Hook, Probe
+from manor.host.lithos_files.state import Ending
 from manor.lithos import events as e
 from manor.lithos.dependencies import AWAITED_S, STALE_MAP_AWAITED_S, unready_dependency
-from manor.lithos.formats.container import Hook, Probe
-from manor.lithos.formats.state import Ending
 from manor.lithos.supervisor import HOLD_WITHIN_S, VERDICT_WITHIN_S, Supervisor
 from manor.model.network.service_map import Backend, ClusterNode, Service, ServiceMap
 from tests.lithos.desired_state import entry, errors, instance, settled, wanted

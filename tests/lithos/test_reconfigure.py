@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from manor.host.lithos_files.state import Ending
 from manor.lithos import events as e
-from manor.lithos.formats.state import Ending
 from manor.lithos.validation.results import Broken
 from tests.lithos.desired_state import entry, instance, wanted
 from tests.lithos.machine import SLEEPER

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from manor.kernel import cgroups
+from manor.host.kernel import cgroups
 from tests.lithos.machine import SLEEPER, Machine, shell
 from tests.waiting import wait_until
 

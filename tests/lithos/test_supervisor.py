@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from manor.host.lithos_files.container import Hook, HttpProbe, Probe, TcpPort
+from manor.host.lithos_files.state import Drain, Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
 from manor.lithos import events as e
-from manor.lithos.formats.container import Hook, HttpProbe, Probe, TcpPort
-from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record, finished, parse_ending, read_life
 from manor.lithos.slots import TRANSITIONS, Phase, Step, counts_as_failure
 from manor.lithos.supervisor import HOLD_WITHIN_S, MISSING_AWAITED_S, REMOVALS_MAX, SLOW_START_S, Supervisor
 from manor.lithos.transitions.starting import REFUSED_AGAIN_S

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.packaging.deb import build_package
-from manor.packaging.targets import Target
+from manor.deploy.packaging.deb import build_package
+from manor.deploy.packaging.targets import Target
 from tests.machines.debian import CACHE, PYTHONS
 from tests.machines.image import PLAIN, build_image
 from tests.machines.node import DAEMONS, Node

@@ -3,7 +3,7 @@
 import json
 from urllib.parse import quote
 
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
 from tests.machines.qemu import Machine
 
 DAEMONS = "lithos cantal verwalter"

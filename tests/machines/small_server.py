@@ -3,12 +3,12 @@
 import contextlib
 import subprocess
 
-from manor.delivery import build_protocol
-from manor.provision.packages import INGRESS_PACKAGES
+from manor.deploy.provision.packages import INGRESS_PACKAGES
+from manor.images import build_protocol
+from tests.deploy.packaging import rust_tools
 from tests.docs.test_getting_started import Computer, write_images
 from tests.machines.image import Variant
 from tests.machines.node import Node
-from tests.packaging import rust_tools
 from tests.portable import services
 from tests.portable.client import install_as_wheel
 from tests.ports import free_port

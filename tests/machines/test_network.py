@@ -11,7 +11,7 @@ exec sleep 1000
 """
 LINKS = """
 import os
-from manor.kernel import netlink, vxlan
+from manor.host.kernel import netlink, vxlan
 
 netlink.create_bridge("bridge", "10.9.0.1/24")
 netlink.create_veth("port", "inner", os.open("/proc/self/ns/net", os.O_RDONLY), "bridge", isolated=True)

@@ -2,8 +2,8 @@
 
 import json
 
+from manor.config.ports import VERWALTER_PORT
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_TEXT
-from manor.ports import VERWALTER_PORT
 from tests.machines.node import IMAGE
 
 SCRIPT = """

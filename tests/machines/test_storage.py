@@ -11,20 +11,20 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.ceph.config import CEPH_CONF, CONFIG_FILE, Disk, Server, StorageConfig, new_key
-from manor.ceph.pool import MAP_OPTIONS
-from manor.ceph.protocol import Request
-from manor.demo.cluster import mac_for
-from manor.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES
-from manor.volumes.attached import STATUS_FILE, StorageStatus, attached_path
-from manor.volumes.presence import OwnVolumes
-from manor.volumes.replication import Assignment, HeldVolume, Replication, Stage, image_name
+from manor.cli.demo.cluster import mac_for
+from manor.deploy.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES
+from manor.host.ceph.config import CEPH_CONF, CONFIG_FILE, Disk, Server, StorageConfig, new_key
+from manor.host.ceph.pool import MAP_OPTIONS
+from manor.host.ceph.protocol import Request
+from manor.host.volumes.attached import STATUS_FILE, StorageStatus, attached_path
+from manor.host.volumes.presence import OwnVolumes
+from manor.model.volumes.replication import Assignment, HeldVolume, Replication, Stage, image_name
+from tests.data.storage import pressure
+from tests.data.storage.testbed import open_testbed
 from tests.machines.conftest import RELEASES, locked_image
 from tests.machines.image import Variant
 from tests.machines.node import Node
 from tests.machines.qemu import DEADLINE_S
-from tests.storage import pressure
-from tests.storage.testbed import open_testbed
 from tests.waiting import NODE_ERRORS, wait_until
 
 WITH_CEPH = Variant(

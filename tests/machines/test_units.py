@@ -2,7 +2,7 @@
 
 import json
 
-from manor.ports import CANTAL_PORT
+from manor.config.ports import CANTAL_PORT
 from tests.machines.node import DAEMONS
 
 

@@ -5,7 +5,7 @@ import pytest
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.role_state import Parent, merge_cluster
 from manor.verwalter.scheduler.services import service_map
-from tests.deployment.scheduled_cluster import ScheduledCluster
+from tests.deploy.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import site
 

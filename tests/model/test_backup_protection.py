@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, Gauge
 
-from manor.backup.continuous import maintenance
 from manor.cli.data import volumes
 from manor.cli.nodes import status
+from manor.data.backup.continuous import maintenance
 from manor.model.backup_status import (
     BackupFailure,
     Continuity,
@@ -24,13 +24,13 @@ from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import describe_disk_loss, protection_of
 from manor.model.views.volumes import take_inventory
+from manor.model.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, StoredBackup, VolumePin
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.health import backup_ages as metric
 from manor.verwalter.health.backup_ages import backup_ages
 from manor.verwalter.health.backup_errors import describe_backup_errors
-from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, StoredBackup, VolumePin
-from tests.backup.places import node_at
-from tests.backup.test_node import configure
+from tests.data.backup.places import node_at
+from tests.data.backup.test_node import configure
 from tests.model.test_problems import World
 
 KEY = "shop/data"

@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.cli.nodes import status
-from manor.client.problems import group_problems
+from manor.deploy.client.problems import group_problems
 from tests.model.test_problems import MINUTE, NOW, OLD, World
 
 

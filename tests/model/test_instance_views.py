@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from manor.client.conditions.services import is_stuck
+from manor.deploy.client.conditions.services import is_stuck
 from manor.model.health.instance_history import mark_crash_loops
 from manor.model.reports import Instance
 from manor.model.responses import Cutover, InstanceInfo, NodeInfo

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from manor.ingress.nginx import Listener, public_ports
+from manor.ingress.plan import IngressPlan
 from manor.lithos.network.closed_ports import Connection, closed_by_iptables
 from manor.model.health.port_warnings import port_warnings
 from manor.model.ingress.maintenance import Maintenance
@@ -10,8 +12,6 @@ from manor.model.ingress.routes import declared_routes
 from manor.model.network.status import NetworkStatus
 from manor.model.reports import NodeReport
 from manor.model.schedule_parts import Schedule
-from manor.verwalter.ingress.nginx import Listener, public_ports
-from manor.verwalter.ingress.plan import IngressPlan
 
 UFW = ":INPUT DROP [0:0]\n-A INPUT -j ufw-user-input\n"
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from manor.cli.verwalter_ctl import command as ctl
 from manor.model.health.instance_history import observe
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot
@@ -15,9 +16,8 @@ from manor.model.health.volume_checks import find_written_copies
 from manor.model.responses import CertificateInfo, Kind, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes, describe_roles, list_instances
-from manor.verwalter.ctl import command as ctl
-from manor.volumes.policy.placement import why_unavailable
-from manor.volumes.transitions import create
+from manor.model.volumes.policy.placement import why_unavailable
+from manor.model.volumes.transitions import create
 from tests.verwalter.scheduler.inputs import members_of
 
 NOW, MINUTE = 1_800_000_000_000, 60_000

@@ -4,8 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.backup.protocol import Response
 from manor.cli.doctor import production
+from manor.data.backup.protocol import Response
+from manor.data.volume_operations.premise_checks import check_copy_stale
 from manor.model.backup_status import NodeBackups, RepositoryInUse
 from manor.model.health import role_checks
 from manor.model.responses import NodeInfo
@@ -13,7 +14,6 @@ from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import backup_coverage, describe_disk_loss
 from manor.model.views.volumes import take_inventory
 from manor.model.volume_wait import VolumeWait
-from manor.volume_operations.premise_checks import check_copy_stale
 
 KEY = "shop/data"
 GROWING = {"continuous": {"spans": [{"since": 200}], "is_wal": True}}

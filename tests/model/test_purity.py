@@ -18,14 +18,8 @@ PURE_LIBRARIES = {
 }
 # The parts of other packages that have only types and rules.
 PURE_MODULES = (
-    *("manor.model", "manor.ports", "pathlib.PurePosixPath"),
+    *("manor.model", "manor.config.ports", "pathlib.PurePosixPath"),
     *("manor.config.dialect", "manor.config.errors", "manor.config.units", "manor.config.loader.load"),
-    *("manor.delivery.origin", "manor.delivery.project_section"),
-    *(f"manor.volumes.{name}" for name in ("merge", "mounts", "operation", "pin", "policy", "replication", "status")),
-    "manor.volumes.node_copies",
-    "manor.volumes.space",
-    "manor.volumes.stores",
-    "manor.volumes.unsaved",
 )
 EFFECTS = {"open", "print", "input", "datetime.now", "datetime.utcnow", "date.today"}
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from manor.model.release import ReleaseSpec
 from manor.model.versions import read_releases
-from manor.volumes.mounts import VolumeMount
+from manor.model.volumes.mounts import VolumeMount
 
 NEWER = {
     "future": [1, {"a": None}],

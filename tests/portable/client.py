@@ -4,7 +4,7 @@ import os
 import shutil
 from pathlib import Path
 
-from manor.packaging import sources
+from manor.deploy.packaging import sources
 
 FOREIGN = Path(__file__).with_name("foreign")
 

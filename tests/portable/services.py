@@ -11,10 +11,10 @@ import struct
 import subprocess
 import threading
 
-from manor.delivery.build_protocol import PACKAGES
-from manor.kernel import namespaces
-from manor.packaging.deb import build_package
-from manor.provision.packages import INGRESS_PACKAGES, download_packages, fetch_dependencies
+from manor.deploy.packaging.deb import build_package
+from manor.deploy.provision.packages import INGRESS_PACKAGES, download_packages, fetch_dependencies
+from manor.host.kernel import namespaces
+from manor.images.build_protocol import PACKAGES
 from tests.ports import free_port
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -4,15 +4,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.compose.parser.loader import Selection, load_project
-from manor.compose.parser.model import Diagnostics
-from manor.delivery.build_protocol import VERSION, BuildHost
-from manor.deployment.assemble.architectures import choose_architecture, project_architecture, record_if_rebuilt
-from manor.deployment.assemble.node_build import NodeBuild, choose_node
-from manor.deployment.release import DeployFailed
+from manor.deploy.compose.parser.loader import Selection, load_project
+from manor.deploy.compose.parser.model import Diagnostics
+from manor.deploy.deployment.assemble.architectures import choose_architecture, project_architecture, record_if_rebuilt
+from manor.deploy.deployment.assemble.node_build import NodeBuild, choose_node
+from manor.deploy.deployment.release import DeployFailed
+from manor.images.build_protocol import VERSION, BuildHost
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, NodeReport, RoleInfo
-from tests.client.responses import decode, decoding_method, release_base
+from tests.deploy.client.responses import decode, decoding_method, release_base
 
 MIXED = {"a": "amd64", "b": "arm64", "c": "arm64"}
 ON_AMD64 = {"daemons": {"web": {"architecture": "amd64"}}}

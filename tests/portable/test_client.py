@@ -7,15 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from manor.packaging import archive, sources
-from manor.packaging.versions import is_older
+from manor.deploy.packaging import archive, sources
+from manor.deploy.packaging.versions import is_older
 from tests.portable.client import bare_environment
 
 ALL_HELP = """
 from manor.cli import SUBCOMMANDS
-from manor.packaging.manuals import help_of
-import importlib, pkgutil, manor.deployment
-for module in pkgutil.walk_packages(manor.deployment.__path__, "manor.deployment."):  # some are imported late
+from manor.deploy.packaging.manuals import help_of
+import importlib, pkgutil, manor.deploy.deployment
+# Some modules are imported late.
+for module in pkgutil.walk_packages(manor.deploy.deployment.__path__, "manor.deploy.deployment."):
     importlib.import_module(module.name)
 for name in SUBCOMMANDS.keys() - {"up", "demo"}:
     assert help_of("manor.cli:main", "manor", name).startswith("usage: manor"), name

@@ -9,9 +9,9 @@ import sys
 import time
 from pathlib import Path
 
+from manor.cli.demo.main import CACHE, exclusive_lock
 from manor.config.errors import ManorError
-from manor.demo.main import CACHE, exclusive_lock
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from tests.failure_log import record_failure
 from tests.restores import faults
 from tests.restores.site import open_site

@@ -7,8 +7,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from manor.backup.continuous.catch_up import CATCH_UP_FILE
-from manor.kernel import process
+from manor.data.backup.continuous.catch_up import CATCH_UP_FILE
+from manor.host.kernel import process
 from tests.restores.clients import now_ms
 from tests.restores.site import DATA, REPOSITORY_NODE, VOLUMES
 from tests.waiting import wait_until
@@ -20,9 +20,9 @@ _PRUNE = "node.restic().run_unlocking(['prune', '--quiet'])"
 # Only its own node can tell that a killed restic's lock is stale, and after a reboot even that may not.
 _UNLOCK = "node.restic().run(['unlock'])"
 _ON_NODE = """
-from manor.backup.continuous.maintenance import forget_expired
-from manor.backup.model import BackupFailed
-from manor.backup.node import Node, now_ms
+from manor.data.backup.continuous.maintenance import forget_expired
+from manor.data.backup.model import BackupFailed
+from manor.data.backup.node import Node, now_ms
 node = Node()
 try:
     {}

@@ -9,13 +9,13 @@ import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from manor.kernel.files import remove_tree
-from manor.volumes.replaced import replaced_contents
-from tests.backup.test_cluster import sftp_repository
-from tests.compose.deployment import Deployer
-from tests.compose.stand_in_images import files_layer, write_postgres
-from tests.demo.machines import machines
-from tests.demo.snapshot import installed_machines
+from manor.host.kernel.files import remove_tree
+from manor.host.volumes.replaced import replaced_contents
+from tests.cli.demo.machines import machines
+from tests.cli.demo.snapshot import installed_machines
+from tests.data.backup.test_cluster import sftp_repository
+from tests.deploy.compose.deployment import Deployer
+from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.restores.cheap_key import cheapen_key
 from tests.restores.clients import Client, Database, Uploads, now_ms

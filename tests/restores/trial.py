@@ -5,7 +5,7 @@ import random
 import time
 from collections import Counter, defaultdict
 
-from manor.demo.wait import WaitTimeout
+from manor.cli.demo.wait import WaitTimeout
 from tests.restores import gaps, oracle
 from tests.restores.clients import now_ms
 from tests.restores.oracle import Wrong

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import msgspec
 
+from manor.cli.demo.main import CACHE, exclusive_lock
 from manor.config.errors import ManorError
-from manor.demo.main import CACHE, exclusive_lock
-from tests.demo.snapshot import installed_tree
+from tests.cli.demo.snapshot import installed_tree
 from tests.failure_log import record_failure
 from tests.sequences import plan
 from tests.sequences.model import Step, Violation

@@ -5,7 +5,7 @@ import re
 import shutil
 from dataclasses import replace
 
-from tests.backup.test_cluster import sftp_repository
+from tests.data.backup.test_cluster import sftp_repository
 from tests.sequences.model import STORE, Invariant, Violation, project_name
 from tests.sequences.run import COMMAND_WITHIN_S, SETTLE_WITHIN_S
 from tests.sequences.testbed import VOLUMES

@@ -6,7 +6,7 @@ again. Its health check is nearly always running, and every third one times out.
 
 import socket
 
-from tests.compose.stand_in_images import write_postgres
+from tests.deploy.compose.stand_in_images import write_postgres
 from tests.sequences.model import Invariant
 from tests.sequences.postgres import Connection
 

@@ -6,7 +6,7 @@ import subprocess
 
 import msgspec
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from tests.sequences.engines import ENGINES, PROJECT
 from tests.sequences.model import IMAGE_VOLUME, MIGRATION
 

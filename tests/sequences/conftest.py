@@ -3,8 +3,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import remove_tree
-from tests.demo.snapshot import installed_tree
+from manor.host.kernel.files import remove_tree
+from tests.cli.demo.snapshot import installed_tree
 from tests.sequences.run import Run
 from tests.sequences.testbed import open_testbed
 

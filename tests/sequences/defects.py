@@ -7,13 +7,13 @@ import sys
 from typing import NamedTuple
 
 from manor import cli
-from manor.deployment import change
-from manor.deployment.assemble import compose_project
-from manor.deployment.execute import plan_steps
-from manor.deployment.plan import planner, requests
+from manor.data.volume_operations import fencing, move
+from manor.deploy.deployment import change
+from manor.deploy.deployment.assemble import compose_project
+from manor.deploy.deployment.execute import plan_steps
+from manor.deploy.deployment.plan import planner, requests
+from manor.deploy.provision import administration, credentials
 from manor.model.cluster_actions import UnlockVolume
-from manor.provision import administration, credentials
-from manor.volume_operations import fencing, move
 
 
 def move_deletes_the_source_without_copying(patch):
@@ -88,7 +88,7 @@ class NodeDefect(NamedTuple):
     result: object = None
 
 
-LITHOS_OBSERVES_NO_SERVER = NodeDefect("lithos", "manor.lithos.databases.running", "running_servers", [])
+LITHOS_OBSERVES_NO_SERVER = NodeDefect("lithos", "manor.host.databases.detection.running", "running_servers", [])
 BOOT_WAITS_FOR_NO_SCHEDULE = NodeDefect("lithos", "manor.lithos.boot_hold", "is_held", False)
 DEAD_CLIENTS_STAY_CONNECTED = NodeDefect("lithos", "manor.lithos.network.dead_peers", "end_connections")
 LEADER_FINDS_NO_HAZARDS = NodeDefect(

@@ -12,7 +12,7 @@ import sqlite3
 import tarfile
 from pathlib import Path
 
-from tests.compose.stand_in_images import files_layer, write_postgres
+from tests.deploy.compose.stand_in_images import files_layer, write_postgres
 from tests.lithos.stand_ins.images import unpacked_packages
 from tests.sequences.model import LOCAL_ROWS, Engine
 from tests.sequences.postgres import Connection

@@ -8,8 +8,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from manor.config.errors import ManorError
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.provision.forgetting import read_view
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.deploy.provision.forgetting import read_view
 from tests.chaos.nodes import NotApplicable
 from tests.sequences.checkout import SECRET
 from tests.sequences.engines import find_rows, find_undeleted

@@ -8,7 +8,7 @@ import time
 
 from msgspec.structs import replace
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 from tests.sequences import backup_steps, bystander, node_steps, project_steps, volume_steps
 from tests.sequences.engines import REQUEST_TIMEOUT_S
 from tests.sequences.invariants import never_starting, require_fresh

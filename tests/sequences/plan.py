@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from manor.provision.clusters import ClusterFile
+from manor.deploy.provision.clusters import ClusterFile
 from tests.sequences import (
     access_steps,
     backup_steps,

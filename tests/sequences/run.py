@@ -9,11 +9,11 @@ import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
+from manor.cli.demo.wait import WaitTimeout
 from manor.config.errors import ManorError
-from manor.demo.wait import WaitTimeout
+from manor.deploy.provision.forgetting import read_view
 from manor.model.schedule_parts import Schedule
-from manor.provision.forgetting import read_view
-from manor.volumes.operation import running_on
+from manor.model.volumes.operation import running_on
 from tests.sequences import bystander, invariants, servers
 from tests.sequences.model import ROLES, Invariant, Model, Step, Violation, is_in_memory, project_name
 from tests.waiting import NODE_ERRORS, wait_until

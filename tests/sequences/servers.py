@@ -4,7 +4,7 @@ import contextlib
 import os
 from pathlib import Path
 
-from manor.kernel import cgroups
+from manor.host.kernel import cgroups
 from tests.sequences.invariants import sampling
 from tests.sequences.model import Invariant, Violation
 

@@ -11,16 +11,16 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from manor.demo.base_image import base_tree
-from manor.demo.cluster import Cluster, clean
-from manor.demo.main import CACHE
-from manor.kernel.files import remove_tree
-from manor.packaging.deb import build_package
-from manor.ports import VERWALTER_PORT
+from manor.cli.demo.base_image import base_tree
+from manor.cli.demo.cluster import Cluster, clean
+from manor.cli.demo.main import CACHE
+from manor.config.ports import VERWALTER_PORT
+from manor.deploy.packaging.deb import build_package
+from manor.host.kernel.files import remove_tree
 from tests.chaos.nodes import Node
 from tests.chaos.observer import read_instances
 from tests.chaos.timeline import Timeline
-from tests.demo.machines import label
+from tests.cli.demo.machines import label
 from tests.sequences import defects
 from tests.sequences.checkout import Checkout
 from tests.sequences.engines import ENGINES, find_rows, http_get

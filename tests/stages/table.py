@@ -30,14 +30,14 @@ class Stage:
 
 
 _SMOKE = (
-    "tests/compose/test_deploy.py",
-    "tests/compose/reference/mounts/test_mounts.py",
+    "tests/deploy/compose/test_deploy.py",
+    "tests/deploy/compose/reference/mounts/test_mounts.py",
     "tests/restores/test_trial.py",
     "tests/sequences/test_sequences.py",
     "tests/system/test_upgrade_compose.py",
     "tests/system/test_demo.py",
 )
-_CONTAINERS = ("tests/builder", "tests/container", "tests/lithos", "tests/vagga")
+_CONTAINERS = ("tests/deploy/builder", "tests/host/container", "tests/lithos", "tests/vagga")
 STAGES = (
     Stage("test", Schedule.CI, "fast"),
     Stage("test-containers", Schedule.CI, "containers", _CONTAINERS),
@@ -48,7 +48,7 @@ STAGES = (
     Stage("sequences", Schedule.NIGHTLY, program="tests/sequences/__main__.py", minutes=15),
     Stage("restores", Schedule.NIGHTLY, program="tests/restores/__main__.py", minutes=10),
     Stage("chaos", Schedule.NIGHTLY, program="tests/chaos/__main__.py", minutes=8),
-    Stage("chaos-storage", Schedule.NIGHTLY, program="tests/storage/__main__.py", minutes=10),
+    Stage("chaos-storage", Schedule.NIGHTLY, program="tests/data/storage/__main__.py", minutes=10),
     Stage("simulate-random", Schedule.NIGHTLY, "simulate", program="tests/stages/simulations.py", minutes=10),
     Stage("fuzz", Schedule.NIGHTLY, program="tests/fuzz/__main__.py"),
     Stage("test-chaos", Schedule.ROTATION, "chaos", ("tests/chaos", "tests/sequences"), is_opt_in=True),
@@ -56,14 +56,16 @@ STAGES = (
         "test-backups",
         Schedule.ROTATION,
         "backups",
-        ("tests/backup", "tests/databases", "tests/lithos/fingerprints"),
+        ("tests/data/backup", "tests/host/databases", "tests/lithos/fingerprints"),
         is_opt_in=True,
     ),
-    Stage("test-storage", Schedule.ROTATION, "storage", ("tests/storage/nightly",), is_opt_in=True),
+    Stage("test-storage", Schedule.ROTATION, "storage", ("tests/data/storage/nightly",), is_opt_in=True),
     Stage("test-examples", Schedule.ROTATION, "example"),
     Stage("test-soaks", Schedule.ROTATION, "soak"),
-    Stage("test-install", Schedule.ROTATION, "install", ("tests/packaging/test_install.py",), is_opt_in=True),
-    Stage("test-targets", Schedule.ROTATION, "targets", ("tests/packaging/targets", "tests/vagga"), is_opt_in=True),
+    Stage("test-install", Schedule.ROTATION, "install", ("tests/deploy/packaging/test_install.py",), is_opt_in=True),
+    Stage(
+        "test-targets", Schedule.ROTATION, "targets", ("tests/deploy/packaging/targets", "tests/vagga"), is_opt_in=True
+    ),
     Stage("test-future", Schedule.ROTATION, "future", ("tests/future",), is_opt_in=True),
     Stage("test-benchmarks", Schedule.ROTATION, "benchmark", ("tests/system/test_benchmarks.py",)),
     Stage("test-machines", Schedule.ROTATION, "machines", ("tests/machines",), is_opt_in=True),
@@ -74,8 +76,8 @@ BY_TARGET = {stage.target: stage for stage in STAGES}
 _KIND_OF_DIRECTORY = {
     "tests/future": "future",
     "tests/machines": "machines",
-    "tests/packaging/targets": "targets",
-    "tests/storage/nightly": "storage",
+    "tests/deploy/packaging/targets": "targets",
+    "tests/data/storage/nightly": "storage",
 }
 # The first of these markers that a test has is its kind.
 _KINDS = ("backups", "chaos", "install", "targets", "benchmark", "example", "soak", "serial", "smoke", "slow")

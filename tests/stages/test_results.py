@@ -122,8 +122,8 @@ def test_with_a_time_limit_the_oldest_results_come_first(root):
 
 def test_a_test_that_needs_preparation_runs_only_in_its_stage(root):
     test = f"{HEADER}@pytest.mark.backups\ndef test(): ran('backups')\n"
-    write(root, {"tests/backup/test_database.py": test})
-    write(root, {"tests/databases/sample.sql": "", "tests/lithos/fingerprints/sample.sql": ""})
+    write(root, {"tests/data/backup/test_database.py": test})
+    write(root, {"tests/host/databases/sample.sql": "", "tests/lithos/fingerprints/sample.sql": ""})
     assert run(root) == ALL
     assert run(root, "--stage=test-backups") == ["backups"]
 

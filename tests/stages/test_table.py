@@ -38,9 +38,9 @@ def targets(*schedules):
         ("tests/lithos/test_a.py", {"system", "slow"}, "test-slow"),
         ("tests/cli/test_a.py", {"slow"}, "test-slow"),
         ("tests/cli/test_a.py", {"slow", "example"}, "test-examples"),
-        ("tests/backup/test_a.py", {"slow", "backups"}, "test-backups"),
+        ("tests/data/backup/test_a.py", {"slow", "backups"}, "test-backups"),
         ("tests/system/test_demo.py", {"slow", "smoke"}, "test-smoke"),
-        ("tests/storage/nightly/test_a.py", {"slow"}, "test-storage"),
+        ("tests/data/storage/nightly/test_a.py", {"slow"}, "test-storage"),
         ("tests/machines/test_a.py", set(), "test-machines"),
     ],
 )
@@ -119,13 +119,13 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     def covering(*paths):
         return coverage.covering_tests(checkout, set(paths))
 
-    assert "tests/backup/test_cluster.py" in covering("src/manor/backup/config.py")
-    assert "tests/vagga/test_examples.py" not in covering("src/manor/backup/config.py")
+    assert "tests/data/backup/test_cluster.py" in covering("src/manor/data/backup/restic.py")
+    assert "tests/vagga/test_examples.py" not in covering("src/manor/data/backup/restic.py")
     assert covering("src/manor/new_package/module.py") == covering("requirements.lock") == checkout.tests
     assert covering("tests/system/test_nodes.py") == {"tests/system/test_nodes.py"}
     assert "tests/system/test_nodes.py" in covering("docs/howto/reboot.md")
     assert "tests/system/test_nodes.py" not in covering("docs/glossary.md")
-    assert "tests/delivery/test_restarts.py" not in covering("docs/glossary.md")
+    assert "tests/images/test_restarts.py" not in covering("docs/glossary.md")
     assert covering() == set()
     assert coverage.unlisted_paths({"notes.txt", "docs/glossary.md", "web/index.html"}) == ["notes.txt"]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import locked_directory, remove_tree
-from manor.packaging.sources import SHARE
+from manor.deploy.packaging.sources import SHARE
+from manor.host.kernel.files import locked_directory, remove_tree
 
 FIRST = "28d913c"
 SECOND = "fd6cf22"

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from pyrage import x25519
 
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.deploy.provision.clusters import Cluster as SavedCluster
+from manor.deploy.provision.clusters import ClusterFile
+from manor.deploy.provision.key_files import parse_identities
+from manor.deploy.provision.ssh_nodes import SshNodes
+from manor.deploy.provision.survey import survey_cluster
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from manor.provision.clusters import Cluster as SavedCluster
-from manor.provision.clusters import ClusterFile
-from manor.provision.key_files import parse_identities
-from manor.provision.ssh_nodes import SshNodes
-from manor.provision.survey import survey_cluster
-from tests.demo.snapshot import installed_machines
+from tests.cli.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.demo.cluster import Cluster
-from manor.demo.load_generator import read_book, sign_book
-from manor.demo.main import DIRECTORY, prune_images
+from manor.cli.demo.cluster import Cluster
+from manor.cli.demo.load_generator import read_book, sign_book
+from manor.cli.demo.main import DIRECTORY, prune_images
+from manor.host.kernel import cgroups, mounts, netlink
 from manor.http.client import Client
-from manor.kernel import cgroups, mounts, netlink
 from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.alone("demo")]

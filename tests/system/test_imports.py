@@ -8,27 +8,34 @@ from importlib import import_module
 
 import pytest
 
-import manor.client
-import manor.deployment
+import manor.deploy.client
+import manor.deploy.deployment
 from manor.vagga import standby
 
 UNNEEDED = {
-    "manor.cli.projects.deploy": "asyncio manor.client.push manor.deployment.execute.follow "
-    "manor.vagga.image_store.store manor.deployment.plan.planner "
-    "manor.deployment.execute.plan_steps manor.deployment.assemble.native_project manor.client.conditions.services "
-    "concurrent.futures manor.compose.traefik.routers manor.delivery.manifest manor.model.rules.role "
-    "manor.lithos.process_config manor.model.health.problems manor.provision.record "
+    "manor.cli.projects.deploy": "asyncio manor.deploy.client.push manor.deploy.deployment.execute.follow "
+    "manor.vagga.image_store.store manor.deploy.deployment.plan.planner "
+    "manor.deploy.deployment.execute.plan_steps manor.deploy.deployment.assemble.native_project "
+    "manor.deploy.client.conditions.services "
+    "concurrent.futures manor.deploy.compose.traefik.routers manor.images.manifest manor.model.rules.role "
+    "manor.lithos.process_config manor.model.health.problems manor.deploy.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
-    "manor.deployment.assemble.compose_project": "manor.databases.engines",
+    "manor.deploy.deployment.assemble.compose_project": "manor.host.databases.engines",
     "manor.lithos.network.name_server": "msgspec",
-    "manor.verwalter.ingress.runner": "asyncio dataclasses prometheus_client ssl yaml",
+    "manor.ingress.runner": "asyncio dataclasses prometheus_client ssl yaml",
     "manor.verwalter.scheduler.roles.round": "asyncio croniter ssl",
-    "manor.verwalter.service": "cryptography jinja2 prometheus_client.exposition manor.databases statistics",
+    "manor.verwalter.service": "cryptography jinja2 prometheus_client.exposition manor.host.databases statistics",
     "manor.lithos.commands.tree": "asyncio ssl",
     "manor.lithos.master.lifecycle": "email http.client tempfile",
-    "manor.kernel.prometheus": "http.server ssl",
+    "manor.host.kernel.prometheus": "http.server ssl",
 }
-DECODED_BY_DEPLOY = ("compose.spec", "lithos.formats.container", "model.reports", "model.responses", "model.role_state")
+DECODED_BY_DEPLOY = (
+    "deploy.compose.spec",
+    "host.lithos_files.container",
+    "model.reports",
+    "model.responses",
+    "model.role_state",
+)
 
 
 def loaded_by(*modules):
@@ -42,9 +49,9 @@ def test_what_is_needed_later_is_imported_later(module):
 
 
 def test_the_ingress_imports_msgspec_without_its_optional_dependencies():
-    command = [sys.executable, "-X", "importtime", "-m", "manor.verwalter.ingress.runner"]
+    command = [sys.executable, "-X", "importtime", "-m", "manor.ingress.runner"]
     imported = subprocess.run(command, capture_output=True, text=True).stderr.split()  # it exits for lack of arguments
-    assert {"manor.verwalter.ingress.metrics", "inspect"} & set(imported) == {"manor.verwalter.ingress.metrics"}
+    assert {"manor.ingress.metrics", "inspect"} & set(imported) == {"manor.ingress.metrics"}
 
 
 @pytest.mark.parametrize("module", DECODED_BY_DEPLOY)
@@ -54,7 +61,7 @@ def test_the_largest_modules_of_structs_do_not_postpone_their_annotations(module
 
 
 def test_a_deployment_and_its_vagga_process_import_the_same_modules_only_once():
-    client = loaded_by("manor.cli.projects.deploy", "manor.deployment.assemble.compose_project")
+    client = loaded_by("manor.cli.projects.deploy", "manor.deploy.deployment.assemble.compose_project")
     vagga = loaded_by("manor.vagga.standby", "manor.vagga.entry", *standby.BUILD_MODULES)
     shared = loaded_by("manor.vagga.standby", *standby.SHARED_MODULES)
     assert shared <= client & vagga
@@ -86,7 +93,7 @@ def test_the_vagga_process_starts_with_the_imports_of_its_caller_but_not_its_des
 
 
 def test_no_step_of_a_deployment_imports_the_scheduler():
-    packages = (manor.client, manor.deployment)
+    packages = (manor.deploy.client, manor.deploy.deployment)
     steps = [
         found.name for package in packages for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
     ]

@@ -8,13 +8,13 @@ import shutil
 import msgspec
 import pytest
 
-from manor.delivery.batches import read_batch
-from manor.delivery.layers import locate
-from manor.delivery.manifest import build
-from manor.delivery.receiver import Place, Receiver
-from manor.delivery.source import find_source, shared_layers
-from manor.delivery.upload import BegunDelivery, object_opener, wanted_ranges
-from manor.kernel.rooted_paths import read_inside
+from manor.host.kernel.rooted_paths import read_inside
+from manor.images.batches import read_batch
+from manor.images.layers import locate
+from manor.images.manifest import build
+from manor.images.receiver import Place, Receiver
+from manor.images.source import find_source, shared_layers
+from manor.images.upload import BegunDelivery, object_opener, wanted_ranges
 from manor.verwalter.render.node_report import images_of
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.instance.test_own_ids import config

@@ -8,9 +8,9 @@ import subprocess
 
 import pytest
 
-from manor.ports import CANTAL_PORT
-from tests.demo.machines import rebooting
-from tests.demo.snapshot import installed_machines
+from manor.config.ports import CANTAL_PORT
+from tests.cli.demo.machines import rebooting
+from tests.cli.demo.snapshot import installed_machines
 from tests.docs.procedures import Computer
 from tests.system.busy_site import requests_during_reboots, write_site
 from tests.waiting import NODE_ERRORS, wait_until

@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from manor.kernel import namespaces, netlink
-from manor.packaging.deb import build_package
-from tests.demo.machines import machines
-from tests.demo.snapshot import installed_tree
+from manor.deploy.packaging.deb import build_package
+from manor.host.kernel import namespaces, netlink
+from tests.cli.demo.machines import machines
+from tests.cli.demo.snapshot import installed_tree
 from tests.system.test_service_network import ROLES, SANDBOX, User, install_wireguard
 from tests.waiting import wait_until
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.example]
 @pytest.mark.timeout(900)
 def test_a_single_node_gets_a_peer_over_the_internet(tmp_path, monkeypatch):
     package, base = build_package(), installed_tree()
-    monkeypatch.setattr("manor.demo.cluster.NETWORKS", ["203.0.113.0/24"])
+    monkeypatch.setattr("manor.cli.demo.cluster.NETWORKS", ["203.0.113.0/24"])
 
     def story():
         netlink.set_up("lo")

@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from tests.demo.internet import rented_servers
-from tests.demo.machines import rebooting
-from tests.demo.servers import AWS, DIGITALOCEAN, HARDENED, HETZNER, HOME, ORACLE
+from tests.cli.demo.internet import rented_servers
+from tests.cli.demo.machines import rebooting
+from tests.cli.demo.servers import AWS, DIGITALOCEAN, HARDENED, HETZNER, HOME, ORACLE
 from tests.docs.procedures import Computer
 from tests.system.busy_site import PAGE, fetch, requests_during_reboots, write_site
 

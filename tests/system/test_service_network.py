@@ -17,11 +17,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import namespaces, netlink
-from manor.packaging.deb import build_package
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
-from tests.demo.machines import machines
-from tests.demo.snapshot import installed_tree
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
+from manor.deploy.packaging.deb import build_package
+from manor.host.kernel import namespaces, netlink
+from tests.cli.demo.machines import machines
+from tests.cli.demo.snapshot import installed_tree
 from tests.lithos.machine import BIN
 from tests.waiting import wait_until
 

@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from manor.kernel.files import write_whole
-from manor.kernel.namespaces import in_network_namespace
-from manor.ports import VERWALTER_PORT
-from manor.trust.tokens import make_token
-from tests.demo.snapshot import installed_machines
+from manor.config.ports import VERWALTER_PORT
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.namespaces import in_network_namespace
+from manor.http.trust.tokens import make_token
+from tests.cli.demo.snapshot import installed_machines
 from tests.waiting import NODE_ERRORS, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]

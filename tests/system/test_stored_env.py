@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from manor.ports import VERWALTER_PORT
-from tests.backup.test_cluster import sftp_repository
-from tests.demo.snapshot import installed_machines
+from manor.config.ports import VERWALTER_PORT
+from tests.cli.demo.snapshot import installed_machines
+from tests.data.backup.test_cluster import sftp_repository
 from tests.docs import ci_jobs
 from tests.docs.procedures import Computer
 from tests.vagga.oci_images import busybox_layer, layer, write_layout

@@ -2,11 +2,11 @@
 
 import pytest
 
-from manor.demo import main
-from manor.demo.example_site import NAME, GuestBook, build_package
-from manor.demo.load_generator import SteadyLoad, read_book, sign_book
-from manor.packaging.sources import package_version
-from tests.demo.machines import machines
+from manor.cli.demo import main
+from manor.cli.demo.example_site import NAME, GuestBook, build_package
+from manor.cli.demo.load_generator import SteadyLoad, read_book, sign_book
+from manor.deploy.packaging.sources import package_version
+from tests.cli.demo.machines import machines
 from tests.system import releases
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -9,9 +9,9 @@ import urllib.request
 
 import pytest
 
-from manor.packaging.sources import package_version
-from tests.compose.deployment import Deployer
-from tests.demo.machines import machines
+from manor.deploy.packaging.sources import package_version
+from tests.cli.demo.machines import machines
+from tests.deploy.compose.deployment import Deployer
 from tests.docs.procedures import Computer
 from tests.system import releases
 from tests.vagga.oci_images import busybox_layer, write_layout

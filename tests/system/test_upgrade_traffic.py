@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from manor.packaging.sources import package_version
-from tests.compose.deployment import Deployer
+from manor.deploy.packaging.sources import package_version
+from tests.deploy.compose.deployment import Deployer
 from tests.restores import gaps
 from tests.restores.clients import now_ms
 from tests.restores.plan import Moment

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 from tests.vagga.projects import USER, ProjectFolder, ensure_user, make_tiny, own_project, settings_text, shared_cache
 
 

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from manor.kernel import namespaces
-from manor.kernel.files import remove_tree
+from manor.host.kernel import namespaces
+from manor.host.kernel.files import remove_tree
 from manor.vagga.image_store.store import locked
 
 T = TypeVar("T")

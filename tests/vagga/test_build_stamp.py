@@ -12,8 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from manor.delivery.progress import QuietDisplay
-from manor.deployment.assemble import build_images
+from manor.deploy.deployment.assemble import build_images
+from manor.images.progress import QuietDisplay
 from manor.vagga import build_stamp, standby
 from tests.vagga.dockerfiles.project import serve, write_project
 

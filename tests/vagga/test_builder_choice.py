@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from manor.deployment.assemble.build_images import needs_node
-from manor.deployment.release import DeployFailed
+from manor.deploy.deployment.assemble.build_images import needs_node
+from manor.deploy.deployment.release import DeployFailed
 from manor.vagga import builder_choice
 from manor.vagga.builder_choice import BuilderKind, UnknownBuilder, builds_on_node, choose_builder, requested_builder
 from manor.vagga.inputs.registry_tags import has_registry_tool

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 from tests.vagga.projects import ProjectFolder, own_project
 from tests.waiting import wait_until
 

@@ -9,7 +9,7 @@ import zipfile
 
 import pytest
 
-from manor.kernel.process import descendants
+from manor.host.kernel.process import descendants
 from manor.vagga.errors import SetupError
 from manor.vagga.inputs import archives
 from manor.vagga.run.environ_file import parse_environ_file

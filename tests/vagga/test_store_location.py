@@ -6,12 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.kernel import mounts
+from manor.host.kernel import mounts
 from manor.vagga.build.garbage_collection import abandoned_stores
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.location import create_compose_store, find_store
 from manor.vagga.image_store.store import LAST_USE, locked
-from tests.compose.test_local import manor, prepare  # noqa: F401
+from tests.deploy.compose.test_local import manor, prepare  # noqa: F401
 
 # ruff: noqa: F811
 

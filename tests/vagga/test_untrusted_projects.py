@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.oci_layout import read_layout
 from tests.vagga.projects import ProjectFolder, copy_programs

@@ -19,12 +19,12 @@ from urllib.parse import parse_qsl
 
 from manor import VERSION
 from manor.config.loader import load_data
+from manor.config.ports import CANTAL_PORT
 from manor.http.api_style import FORGIVING
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.http.service import Service, start
 from manor.model.health.usage import QUERIES as HEALTH_QUERIES
-from manor.ports import CANTAL_PORT
 
 PORT: Final = CANTAL_PORT
 ID_PREFIX: Final = "77985419c732412ea38b94db"

@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
+from manor.data.transfer.agents import Agents
+from manor.data.transfer.order import Order, Peer
 from manor.http.client import Client, ClientError
-from manor.transfer.agents import Agents
-from manor.transfer.order import Order, Peer
-from manor.trust.keys import ClusterKeys, generate_key
-from manor.trust.requests import sign
-from manor.trust.tokens import make_token
-from manor.volumes.operation import Progress
+from manor.http.trust.keys import ClusterKeys, generate_key
+from manor.http.trust.requests import sign
+from manor.http.trust.tokens import make_token
+from manor.model.volumes.operation import Progress
 from tests.verwalter.cluster import ALONE, SETTINGS, SITE, Cluster, running_cluster
 from tests.waiting import wait_until
 

@@ -5,19 +5,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.client import wait
-from manor.client.connection import Connection
-from manor.delivery.errors import NameTaken
-from manor.delivery.progress import LinesDisplay
-from manor.deployment.execute.publish_release import publish_release
-from manor.deployment.plan.release_diff import differs
+from manor.deploy.client import wait
+from manor.deploy.client.connection import Connection
+from manor.deploy.deployment.execute.publish_release import publish_release
+from manor.deploy.deployment.plan.release_diff import differs
+from manor.host.kernel import mounts
 from manor.http.client import Client, Refused
-from manor.kernel import mounts
+from manor.http.trust.keys import generate_key
+from manor.images.progress import LinesDisplay
 from manor.model.actions import ActionResult, Remove
+from manor.model.delivery_errors import NameTaken
 from manor.model.responses import RoleInfo
-from manor.trust.keys import generate_key
 from tests import busy_mounts
-from tests.compose.unbuilt_release import release_with
+from tests.deploy.compose.unbuilt_release import release_with
 from tests.verwalter.cluster import ALONE, running_cluster
 from tests.waiting import wait_until
 

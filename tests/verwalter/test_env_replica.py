@@ -5,8 +5,8 @@ import random
 
 import pytest
 
+from manor.http.trust.keys import ClusterKeys
 from manor.model.stored_env import EnvEntry
-from manor.trust.keys import ClusterKeys
 from manor.verwalter.env_replica import EnvReplica, EnvTooLarge
 from manor.verwalter.replica import ReplicationFailed
 

@@ -15,16 +15,16 @@ import msgspec
 import pytest
 
 from manor.cli.nodes import setup
-from manor.delivery.releases import Releases
 from manor.http.client import Client, ClientError
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request
+from manor.http.trust.keys import generate_key
+from manor.http.trust.requests import sign_as_this_machine
+from manor.images.releases import Releases
 from manor.model.limits import NODES_MAX
 from manor.model.reports import NodeReport
 from manor.model.schedule import decode
-from manor.trust.keys import generate_key
-from manor.trust.requests import sign_as_this_machine
 from manor.verwalter.api.actions import ActionHandlers
 from manor.verwalter.api.queries import QueryHandlers
 from manor.verwalter.election.membership import ListedPeer

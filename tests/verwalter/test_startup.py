@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import write_whole
-from manor.verwalter import ctl, metadata
+from manor.cli import verwalter_ctl as ctl
+from manor.host.kernel.files import write_whole
+from manor.verwalter import metadata
 from manor.verwalter.config_check import find_problems
 from tests.verwalter.cluster import ALONE, Cluster, running_cluster, with_sandbox
 from tests.waiting import wait_until

@@ -11,18 +11,18 @@ import pytest
 from manor.cantal.alerting.announcements import Announcement, AnnouncementLog
 from manor.cli.nodes import status
 from manor.cli.runner import Command
-from manor.client.problems import fetch_problems
 from manor.config.errors import ManorError
-from manor.deployment.execute.upload import next_version
+from manor.deploy.client.problems import fetch_problems
+from manor.deploy.deployment.execute.upload import next_version
+from manor.deploy.provision import clusters
 from manor.http import agent_clock
 from manor.http.client import Client, Refused
+from manor.http.trust.keys import generate_key
 from manor.model.health.instance_history import mark_crash_loops
 from manor.model.reports import Instance
 from manor.model.responses import RoleInfo
 from manor.model.schedule import Envelope, hash_of
 from manor.model.stored_backups import backup_name, corrected_times
-from manor.provision import clusters
-from manor.trust.keys import generate_key
 from manor.verwalter.backup_files import expire_files
 from manor.verwalter.election.peer_clocks import PeerClocks
 from manor.verwalter.errors import Errors

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 
 
 @pytest.fixture

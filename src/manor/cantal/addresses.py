@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from typing import Final, TypeAlias
 
 from manor.config.errors import ManorError
-from manor.ports import CANTAL_PORT
+from manor.config.ports import CANTAL_PORT
 
 IpAddress: TypeAlias = ipaddress.IPv4Address | ipaddress.IPv6Address
 

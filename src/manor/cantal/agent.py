@@ -20,12 +20,12 @@ from manor.cantal import footprint
 from manor.cantal.addresses import PORT, BadAddress, parse_target
 from manor.cantal.machine_id import parse_machine_id
 from manor.config.errors import ManorError
+from manor.config.ports import VERWALTER_PORT
 from manor.config.units import parse_duration
-from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
-from manor.ports import VERWALTER_PORT
-from manor.trust.keys import CLUSTER_KEY_FILE, RECEIVERS_FILE
-from manor.trust.node_name import node_name
-from manor.trust.tokens import TOKENS_FILE
+from manor.host.kernel.threads import preload_msgspec_types, shorten_gil_interval
+from manor.http.trust.keys import CLUSTER_KEY_FILE, RECEIVERS_FILE
+from manor.http.trust.node_name import node_name
+from manor.http.trust.tokens import TOKENS_FILE
 
 NAME: Final = re.compile(r"[A-Za-z0-9._-]+")
 LEVELS: Final = {

@@ -21,8 +21,8 @@ from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.store import SERIES_MAX
 from manor.config.dialect import CANTAL
 from manor.config.errors import ConfigError, visible
+from manor.config.findings import warning_text
 from manor.config.units import Check, Duration, Length, Range
-from manor.findings import warning_text
 
 log = logging.getLogger(__name__)
 

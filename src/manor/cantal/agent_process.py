@@ -32,16 +32,16 @@ from manor.cantal.prometheus_status import StatusApi
 from manor.cantal.sources.app_metrics import Limits
 from manor.cantal.store.series import labels_of
 from manor.config.errors import ManorError
+from manor.host.kernel.heap import trim
+from manor.host.kernel.sd_notify import notify, watchdog_interval_s
+from manor.host.kernel.startup import preload_http_client
 from manor.http.api_style import FORGIVING
 from manor.http.h11_server import Server
 from manor.http.service import Service
 from manor.http.static_files import APPLICATION, single_page_application
-from manor.kernel.heap import trim
-from manor.kernel.sd_notify import notify, watchdog_interval_s
-from manor.kernel.startup import preload_http_client
-from manor.trust.keys import ClusterKeys, PurposeKeys
-from manor.trust.requests import RequestVerifier
-from manor.trust.tokens import TOKENS_FILE, Tokens
+from manor.http.trust.keys import ClusterKeys, PurposeKeys
+from manor.http.trust.requests import RequestVerifier
+from manor.http.trust.tokens import TOKENS_FILE, Tokens
 
 if TYPE_CHECKING:
     from manor.cantal.alerting.service import Alerting

@@ -25,7 +25,7 @@ from manor.http.message import Request, Response
 from manor.http.read_limits import may_read, may_read_all, with_read_limits
 from manor.http.routes import Route
 from manor.http.service import Service
-from manor.trust.keys import SEALED_RECORD_FILE, PurposeKeys
+from manor.http.trust.keys import SEALED_RECORD_FILE, PurposeKeys
 
 if TYPE_CHECKING:
     from manor.cantal.membership import Membership

@@ -14,8 +14,8 @@ from urllib.parse import urlencode
 import msgspec
 
 from manor.config.errors import ManorError, visible
+from manor.config.ports import CANTAL_PORT
 from manor.http.client import Client, NotAuthorised
-from manor.ports import CANTAL_PORT
 
 PORT: Final = CANTAL_PORT
 DEFAULT_URL: Final = f"http://127.0.0.1:{PORT}"
@@ -74,8 +74,8 @@ class Agent:
         try:
             return self._client.send(method, path, body, object)
         except NotAuthorised:
-            from manor.trust.keys import CLUSTER_KEY_FILE
-            from manor.trust.requests import sign_as_this_machine
+            from manor.http.trust.keys import CLUSTER_KEY_FILE
+            from manor.http.trust.requests import sign_as_this_machine
 
             node_id = self._client.get("/v1/status", _Status).id
             signer = sign_as_this_machine(CLUSTER_KEY_FILE, purpose="peer", node_id=node_id)

@@ -31,7 +31,7 @@ from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, SeriesWriter, 
 from manor.cantal.store.directory import StorageDirectory
 from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import SERIES_MAX, Store
-from manor.kernel import process
+from manor.host.kernel import process
 
 SAVED_EVERY_MS: Final = 60_000  # bounds data loss on `kill -9`
 SAVED_EVERY_TICKS: Final = 30  # saves more often when the interval is short

@@ -24,9 +24,9 @@ from manor.cantal.cli_client import (
     table,
 )
 from manor.config.errors import ManorError
+from manor.config.ports import CANTAL_PORT
 from manor.config.units import format_duration, parse_duration
 from manor.http.client import Client, NoConnection
-from manor.ports import CANTAL_PORT
 
 TEST_ALERT_WITHIN_S: Final = 70.0  # longer than the agent waits for a receiver
 POINTS: Final = 60  # per sparkline

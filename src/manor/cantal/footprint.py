@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.kernel.heap import use_one_arena
-from manor.kernel.startup import import_with_environment
+from manor.host.kernel.heap import use_one_arena
+from manor.host.kernel.startup import import_with_environment
 
 _NUMPY_ENVIRONMENT: Final = {
     "OPENBLAS_NUM_THREADS": "1",  # otherwise one idle thread per CPU

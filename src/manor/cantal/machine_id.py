@@ -8,7 +8,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 
 log = logging.getLogger(__name__)
 

@@ -31,8 +31,8 @@ from manor.cantal.gossip.observations import Observation
 from manor.cantal.gossip.settings import MEMBERS_MAX, TEXT_BYTES_MAX, GossipSettings
 from manor.cantal.gossip.suspicion import Link
 from manor.cantal.gossip.transport import GossipTransport
-from manor.kernel.files import write_whole
-from manor.trust.keys import PurposeKeys
+from manor.host.kernel.files import write_whole
+from manor.http.trust.keys import PurposeKeys
 
 log = logging.getLogger(__name__)
 

@@ -23,7 +23,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.ports import CANTAL_PORT
+from manor.config.ports import CANTAL_PORT
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Final
 
-from manor.kernel.startup import QuickExit, importing, preload_msgspec
+from manor.host.kernel.startup import QuickExit, importing, preload_msgspec
 
 USAGE: Final = 2
 _INTERRUPTED: Final = 130
@@ -74,7 +74,7 @@ _GROUPS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {  # heading -> na
         "push": ("manor.cli.projects.push:main", "upload an image to the nodes"),
         "encrypt": ("manor.cli.access.encrypt:main", "encrypt a secret for a role in the default sandbox"),
         "package": ("manor.cli.nodes.build_package:main", "build the Debian package for nodes"),
-        "demo": ("manor.demo.main:main", "run a demo cluster on this machine"),
+        "demo": ("manor.cli.demo.main:main", "run a demo cluster on this machine"),
         "completion": ("manor.cli.completion:main", "print a completion script for a shell"),
     },
 }
@@ -92,7 +92,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0 if words else USAGE
     if words[0] in ("--version", "version"):
         from manor import VERSION
-        from manor.packaging.sources import commit
+        from manor.deploy.packaging.sources import commit
 
         print(VERSION if "--short" in words else f"manor {VERSION} ({commit() or 'unknown commit'})")
         return 0
@@ -152,7 +152,7 @@ def verwalter_ctl() -> int:
     """Entry point of `verwalter-ctl`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
-    from manor.verwalter.ctl import main
+    from manor.cli.verwalter_ctl import main
 
     return main(reach=lambda name: choose_cluster(name).any_agent(), default_cluster=default_cluster)
 
@@ -190,6 +190,6 @@ def cantal() -> int:
     from manor.cantal.command import main
     from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
-    from manor.ports import CANTAL_PORT
+    from manor.config.ports import CANTAL_PORT
 
     return main(reach=lambda name: choose_cluster(name).any_agent(CANTAL_PORT), default_cluster=default_cluster)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from manor.cli import SUBCOMMANDS
 from manor.cli.runner import Command, Context, Parser
-from manor.packaging.manuals import WRITERS, help_of, options_of
+from manor.deploy.packaging.manuals import WRITERS, help_of, options_of
 
 
 def _arguments(parser: Parser) -> None:

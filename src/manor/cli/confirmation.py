@@ -6,8 +6,8 @@ import sys
 from collections.abc import Callable, Sequence
 
 from manor.config.errors import ManorError
+from manor.config.findings import Finding, Severity, report_findings
 from manor.config.prompt import is_confirmed
-from manor.findings import Finding, Severity, report_findings
 
 
 def confirm(

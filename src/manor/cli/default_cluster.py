@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 from manor.cli import project
-from manor.provision.clusters import DEFAULT, kept
+from manor.deploy.provision.clusters import DEFAULT, kept
 
 
 def default_cluster(port: int) -> str | None:

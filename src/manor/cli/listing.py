@@ -8,8 +8,8 @@ import textwrap
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final
 
-from manor.client.tables import plain
 from manor.config.errors import visible
+from manor.deploy.client.tables import plain
 from manor.model.names import name_nodes
 
 GAP: Final = "  "

@@ -1,4 +1,4 @@
-"""The node's end of `provision/calls.py`: `python -m manor.cli.node_calls NAME [REQUEST]`, as root.
+"""The node's end of `deploy/provision/calls.py`: `python -m manor.cli.node_calls NAME [REQUEST]`, as root.
 
 The request is on standard input unless it is given. A failure is exit status 1, and one line on standard error.
 """
@@ -15,7 +15,7 @@ from msgspec.json import decode
 from manor.config.errors import ManorError
 
 if TYPE_CHECKING:
-    from manor.provision.calls import CallName
+    from manor.deploy.provision.calls import CallName
 
 
 def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
@@ -25,59 +25,59 @@ def _respond(name: CallName, request: bytes) -> msgspec.Struct | str:
     """
     match name:
         case "backup":
-            from manor.backup import on_node as backups
-            from manor.backup.protocol import BackupRequest
+            from manor.data.backup import on_node as backups
+            from manor.data.backup.protocol import BackupRequest
 
             return backups.respond(decode(request, type=BackupRequest))
         case "configure":
-            from manor.provision import on_node
+            from manor.deploy.provision import on_node
 
             return on_node.respond(decode(request, type=on_node.Request))
         case "fence":
+            from manor.host.volumes.fence import FenceRequest
             from manor.lithos.commands.fence import fence_volumes
-            from manor.volumes.fence import FenceRequest
 
             return fence_volumes(decode(request, type=FenceRequest))
         case "inspect":
+            from manor.host.volumes.inspection import InspectionRequest
             from manor.lithos.commands.inspection import inspect_node
-            from manor.volumes.inspection import InspectionRequest
 
             return inspect_node(decode(request, type=InspectionRequest))
         case "install-record":
-            from manor.provision.node_store import install_on_member
-            from manor.provision.record import Record
+            from manor.deploy.provision.node_store import install_on_member
+            from manor.deploy.provision.record import Record
 
             install_on_member(decode(request, type=Record))
             return ""
         case "lift-fence":
+            from manor.host.volumes.fence import LiftRequest
             from manor.lithos.commands.fence import lift_fence
-            from manor.volumes.fence import LiftRequest
 
             return lift_fence(decode(request, type=LiftRequest))
         case "node-key":
-            from manor.provision.node_store import NodeStore
-            from manor.provision.sealed_record import public_node_key
+            from manor.deploy.provision.node_store import NodeStore
+            from manor.deploy.provision.sealed_record import public_node_key
 
             return public_node_key(NodeStore().node_key())
         case "override-boot-hold":
+            from manor.host.lithos_files.boot_override import BootOverride
             from manor.lithos.commands.boot_override import override_boot_hold
-            from manor.lithos.formats.boot_override import BootOverride
 
             return override_boot_hold(override=decode(request, type=BootOverride))
         case "start-transfer":
-            from manor.transfer.launcher import start
-            from manor.transfer.order import Order
+            from manor.data.transfer.launcher import start
+            from manor.data.transfer.order import Order
 
             start(decode(request, type=Order))
             return ""
         case "storage":
-            from manor.ceph import on_node as ceph
-            from manor.ceph import protocol
+            from manor.host.ceph import on_node as ceph
+            from manor.host.ceph import protocol
 
             return ceph.respond(decode(request, type=protocol.Request))
         case "volume":
+            from manor.model.volumes.request import VolumeRequest
             from manor.verwalter import volume_files
-            from manor.volumes.request import VolumeRequest
 
             return volume_files.respond(decode(request, type=VolumeRequest))
     raise ManorError(f"unknown call `{name}`; upgrade this node with `manor setup`")

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, ManorError, NotFound
 from manor.config.loader import load
-from manor.deployment.manifest import FILE, ProjectRole
+from manor.deploy.deployment.manifest import FILE, ProjectRole
+from manor.deploy.provision.clusters import DEFAULT, Cluster, kept
+from manor.deploy.provision.remote import THIS_MACHINE
 from manor.model.responses import Status
 from manor.model.schedule_parts import Schedule
-from manor.provision.clusters import DEFAULT, Cluster, kept
-from manor.provision.remote import THIS_MACHINE
 
 if TYPE_CHECKING:
-    from manor.compose.local.background import BackgroundRun
-    from manor.compose.parser.loader import Selection
-    from manor.compose.parser.model import Project as ComposeProject
+    from manor.deploy.compose.local.background import BackgroundRun
+    from manor.deploy.compose.parser.loader import Selection
+    from manor.deploy.compose.parser.model import Project as ComposeProject
 
 OF_A_NODE: Final = Path("/run/verwalter")  # exists on machines that have the package
 
@@ -106,7 +106,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def for_loader(self, *, local: bool = False, scheduled: bool = True) -> Selection:
         """Return this selection in the form that `load_project` takes."""
-        from manor.compose.parser.loader import Selection
+        from manor.deploy.compose.parser.loader import Selection
 
         return Selection(
             files=self.files,
@@ -134,8 +134,8 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def switched_name(self) -> str | None:
         """The project that a variable or an option selects, if the Compose file alone would not."""
-        from manor.compose.parser.loader import Selection, load_project
-        from manor.compose.parser.model import Diagnostics
+        from manor.deploy.compose.parser.loader import Selection, load_project
+        from manor.deploy.compose.parser.model import Diagnostics
 
         name = self.compose_name
         if name is None or self.files or os.environ.get("COMPOSE_PROJECT_NAME"):
@@ -175,8 +175,8 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Errors in services are ignored, so that a broken file keeps nobody from reading logs. Errors that leave the
         project's name in doubt are raised, because a guess could select production.
         """
-        from manor.compose.parser.loader import NoComposeFile, Selection, load_project
-        from manor.compose.parser.model import Diagnostics
+        from manor.deploy.compose.parser.loader import NoComposeFile, Selection, load_project
+        from manor.deploy.compose.parser.model import Diagnostics
 
         if self._native_roles:
             return None
@@ -203,7 +203,7 @@ class ProjectSelection(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def background_run(self) -> BackgroundRun | None:
         """Return what `manor up -d` has started for this project, also if it has ended since."""
-        from manor.compose.local.background import BackgroundRun
+        from manor.deploy.compose.local.background import BackgroundRun
 
         try:
             name = self.local.compose_name

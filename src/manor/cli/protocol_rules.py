@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from typing import Final
 
-from manor.client.protocol_check import Rule
+from manor.deploy.client.protocol_check import Rule
 
 _ONLY_READING: Final = frozenset({
     "alerts list", "backup list", "certificate list", "config", "cp", "doctor", "encrypt", "env", "env backups",

@@ -1,6 +1,6 @@
-"""The SSH access of `manor.provision`, as the commands use it."""
+"""The SSH access of `manor.deploy.provision`, as the commands use it."""
 
-from manor.provision.remote import (
+from manor.deploy.provision.remote import (
     COMMAND_TIMEOUT_S,
     CONNECTIONS_AT_ONCE,
     ERROR_CHARACTERS_MAX,

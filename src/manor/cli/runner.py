@@ -20,17 +20,17 @@ from msgspec import Struct
 from manor.cli.habits import CLUSTER_ONLY, accepted_options, missing_options
 from manor.cli.protocol_rules import rule_of
 from manor.cli.suggestions import CommonOptions, complete_commands
-from manor.client import changes, protocol_check
 from manor.config.errors import ManorError, NotFound
-from manor.findings import Finding, Severity, line_of, warn
+from manor.config.findings import Finding, Severity, line_of, warn
+from manor.deploy.client import changes, protocol_check
 from manor.http import agent_clock
 
 if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.cli.project import ProjectSelection
-    from manor.client.connection import Connection
-    from manor.delivery.progress import Display
+    from manor.deploy.client.connection import Connection
+    from manor.deploy.provision.clusters import Cluster
     from manor.http.client import Client
-    from manor.provision.clusters import Cluster
+    from manor.images.progress import Display
 
 FAILED: Final = 1
 USAGE: Final = 2
@@ -54,7 +54,7 @@ class Context:
     def cluster(self) -> Cluster:
         """The cluster named by `--cluster`, else by manor.yaml, else `default`."""
         from manor.cli.project import choose_cluster
-        from manor.delivery.errors import BadUsage
+        from manor.model.delivery_errors import BadUsage
 
         cluster = choose_cluster(self.options.cluster)
         is_in_doubt = self.options.cluster is None and self._parser.prog.removeprefix("manor ") in CLUSTER_ONLY
@@ -66,7 +66,7 @@ class Context:
     @cached_property
     def agent(self) -> Client:
         """An API client for a node that responds. Raises OtherProtocol."""
-        from manor.client.connection import Connection
+        from manor.deploy.client.connection import Connection
 
         agent = self.cluster.any_agent()
         Connection(agent).check_protocol()
@@ -75,14 +75,14 @@ class Context:
     @cached_property
     def connection(self) -> Connection:
         """Requests that are retried, and waits, through `agent`."""
-        from manor.client.connection import Connection
+        from manor.deploy.client.connection import Connection
 
         return Connection(self.agent, self.note)
 
     def is_running(self, node: str) -> bool:
         """Return whether a node responds over SSH."""
-        from manor.volume_operations.access import VolumeAccess
-        from manor.volume_operations.evidence import probe
+        from manor.data.volume_operations.access import VolumeAccess
+        from manor.data.volume_operations.evidence import probe
 
         return probe(node, VolumeAccess(self.cluster, self.agent, self.note).remote, self.note).is_running
 
@@ -96,7 +96,7 @@ class Context:
     @cached_property
     def display(self) -> Display:
         """Progress output: live rows on a terminal, lines in a pipe, or JSON with `--json`."""
-        from manor.delivery.progress import open_display
+        from manor.images.progress import open_display
 
         display = open_display(as_json=self.options.json, reword=self.reword)
         return self._cleanup.enter_context(contextlib.closing(display))
@@ -110,7 +110,7 @@ class Context:
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
         from manor.cli.listing import print_rows
-        from manor.client.tables import print_json
+        from manor.deploy.client.tables import print_json
 
         if self.options.json:
             print_json(document)
@@ -223,13 +223,13 @@ def _run(command: Callable[[Context], int | None], context: Context) -> int:
         return command(context) or 0
     except NotFound:
         if "agent" in vars(context):
-            from manor.client.snapshot import ClusterSnapshot
+            from manor.deploy.client.snapshot import ClusterSnapshot
 
             ClusterSnapshot(context.agent).require_leader("cannot look that up")
         raise
     except ManorError as error:
         if "agent" in vars(context) and error.exit_status != USAGE:
-            from manor.client.clocks import describe_wrong_clock
+            from manor.deploy.client.clocks import describe_wrong_clock
 
             if (cause := describe_wrong_clock(context.agent)) is not None:
                 context.report_error(cause)

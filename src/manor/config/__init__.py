@@ -8,4 +8,5 @@ The package does not know what an option means: a tool's struct gives the types.
     units, file_modes, plain_data         sizes, durations, file modes, untyped values
     errors, problem_log, syntax_errors    error types, collection and wording
     prompt                                the question that confirms a command
+    findings                              the result of any check, and how it is printed
 """

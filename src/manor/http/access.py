@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 
 from manor.http.errors import HttpProblem
 from manor.http.limits import FAILING_ADDRESSES_MAX, FAILURES_MAX, FAILURES_WITHIN_S, LOCKED_OUT_S
-from manor.trust.tokens import CLUSTER, PERMISSIONS, Identity
+from manor.http.trust.tokens import CLUSTER, PERMISSIONS, Identity
 
 COOKIE: Final = "manor"
 PARSED_ADDRESSES_MAX: Final = 32  # every request repeats one of a few hosts and client addresses

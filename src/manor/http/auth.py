@@ -13,9 +13,9 @@ from typing import Final, Protocol
 
 from manor.http.access import FailureLimit, check_permission, is_loopback, token_of
 from manor.http.errors import HttpProblem
-from manor.trust.errors import BadSignature
-from manor.trust.requests import SCHEME, RequestVerifier
-from manor.trust.tokens import PERMISSIONS, Identity, Tokens
+from manor.http.trust.errors import BadSignature
+from manor.http.trust.requests import SCHEME, RequestVerifier
+from manor.http.trust.tokens import PERMISSIONS, Identity, Tokens
 
 EVERYBODY: Final = Identity("anonymous", "admin")  # when there is no token file
 ON_BEHALF_OF: Final = "Manor-For"  # `NAME;ROLE;PATTERN PATTERN`: the user of a forwarded request; signed

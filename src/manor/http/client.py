@@ -22,15 +22,15 @@ from urllib.parse import urlsplit
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.ports import VERWALTER_PORT
 from manor.http import agent_clock
 from manor.http.pipelining import SharedSocket
 from manor.http.ssh import session_command
 from manor.http.tunnels import SSH_ENDS_WITHIN_S as SSH_ENDS_WITHIN_S
 from manor.http.tunnels import tunnel
-from manor.ports import VERWALTER_PORT
 
 if TYPE_CHECKING:
-    from manor.trust.requests import Signer
+    from manor.http.trust.requests import Signer
 
 CONNECT_WITHIN_S: Final = 5.0
 ANSWER_WITHIN_S: Final = 30.0

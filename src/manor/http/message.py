@@ -11,7 +11,7 @@ from urllib.parse import unquote_plus
 
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
-from manor.trust.tokens import Identity
+from manor.http.trust.tokens import Identity
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ from manor.http.formats import Format, encode
 from manor.http.message import AuditRecord, Request, Response, parse_query
 from manor.http.routes import Route, RouteMatch, RouteTable, allowed_methods
 from manor.http.static_files import CONTENT_SECURITY_POLICY, FindPage, Page
-from manor.trust.tokens import Identity
+from manor.http.trust.tokens import Identity
 
 log = logging.getLogger(__name__)
 

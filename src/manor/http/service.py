@@ -30,8 +30,8 @@ from manor.http.connections import ConnectionLimiter
 from manor.http.message import AuditRecord
 from manor.http.routes import Handler, Route, RouteTable
 from manor.http.static_files import FindPage
-from manor.trust.requests import RequestVerifier
-from manor.trust.tokens import Tokens
+from manor.http.trust.requests import RequestVerifier
+from manor.http.trust.tokens import Tokens
 
 if TYPE_CHECKING:
     from aiohttp import web

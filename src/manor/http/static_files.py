@@ -13,7 +13,7 @@ CONTENT_SECURITY_POLICY: Final = (
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; "
     "object-src 'none'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"
 )
-APPLICATION: Final = Path(__file__).parent.parent / "pages"  # built from web/ by `make web`
+APPLICATION: Final = Path(__file__).with_name("pages")  # built from web/ by `make web`
 _API: Final = ("/v1/", "/api/")  # unknown API paths get 404, not index.html
 _HASHED: Final = re.compile(r"[-.][0-9A-Za-z_-]{8,}\.[a-z0-9]+$")  # content-hashed names, like index-B3x9Qk2a.js
 

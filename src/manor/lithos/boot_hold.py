@@ -20,17 +20,17 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.kernel.files import write_whole
-from manor.lithos.formats.applied_schedule import (
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.applied_schedule import (
     APPLIED_SCHEDULE_FILE,
     AppliedSchedule,
     ScheduledDaemon,
     read_applied_schedule,
 )
-from manor.lithos.formats.boot_override import BootOverride, read_boot_override
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.state import InstanceStatus
+from manor.host.lithos_files.boot_override import BootOverride, read_boot_override
+from manor.host.lithos_files.container import DataVolume
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.state import InstanceStatus
 from manor.lithos.log import log
 from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import ConfigError, read_processes, sandbox_names

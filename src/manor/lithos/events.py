@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
-from manor.lithos.formats.container import Hook
-from manor.lithos.formats.final_exits import FinalExit
-from manor.lithos.formats.state import Life, Record
+from manor.host.lithos_files.container import Hook
+from manor.host.lithos_files.final_exits import FinalExit
+from manor.host.lithos_files.state import Life, Record
 from manor.lithos.validation.results import Instance, ResolvedProbe
 
 # --- events. `id` is a container id; events for unknown containers are ignored ----------------------------------------

@@ -12,7 +12,7 @@ from logging.handlers import RotatingFileHandler, SysLogHandler, WatchedFileHand
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.lithos_files.master_config import MasterConfig
 
 log: Final = logging.getLogger("lithos")
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from manor.lithos.formats.master_config import MasterConfig
-from manor.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes, read_own_volumes
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.volumes.presence import OWN_VOLUMES_FILE, OwnVolumes, read_own_volumes
 
 
 def own_volumes_of(config: MasterConfig) -> OwnVolumes:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.state import Drain, Ending, Record
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.state import Drain, Ending, Record
 from manor.lithos.validation.results import Instance, ResolvedProbe
 
 FIRST_PROBES_S: Final = 0.2  # the default readiness interval starts here, and grows with the time since the start

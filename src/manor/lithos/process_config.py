@@ -24,25 +24,25 @@ import msgspec
 from manor.config.dialect import LITHOS
 from manor.config.errors import Position
 from manor.config.loader import ConfigError, Document, Problem, load, load_file
-from manor.lithos.formats.applied_schedule import (
+from manor.host.lithos_files.applied_schedule import (
     APPLIED_SCHEDULE_FILE,
     AppliedSchedule,
     ScheduledDaemon,
     read_applied_schedule,
 )
-from manor.lithos.formats.bound_secrets import bind_secret, encrypt_secret
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.container_file import Warn, load_container_file, read_container
-from manor.lithos.formats.default_sandbox import DefaultSandbox
-from manor.lithos.formats.field_types import InstanceName, is_process_name
-from manor.lithos.formats.ingress_ports import INGRESS_PORTS_FILE, IngressPort
-from manor.lithos.formats.job_results import read_job_result
-from manor.lithos.formats.killed_servers import read_killed_servers
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
-from manor.lithos.formats.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
-from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, name_problems
-from manor.lithos.formats.running_commands import RunningCommand, running_commands
-from manor.lithos.formats.sandbox import (
+from manor.host.lithos_files.bound_secrets import bind_secret, encrypt_secret
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.container_file import Warn, load_container_file, read_container
+from manor.host.lithos_files.default_sandbox import DefaultSandbox
+from manor.host.lithos_files.field_types import InstanceName, is_process_name
+from manor.host.lithos_files.ingress_ports import INGRESS_PORTS_FILE, IngressPort
+from manor.host.lithos_files.job_results import read_job_result
+from manor.host.lithos_files.killed_servers import read_killed_servers
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
+from manor.host.lithos_files.output import PARTS_MAX, Line, OutputReader, Written, first_time, output_files
+from manor.host.lithos_files.processes import ProcessEntry, ProcessesConfig, name_problems
+from manor.host.lithos_files.running_commands import RunningCommand, running_commands
+from manor.host.lithos_files.sandbox import (
     DEFAULT_SANDBOX_KEY,
     DEFAULT_SANDBOX_PUBLIC_KEY,
     DEFAULT_SANDBOX_TEXT,
@@ -52,9 +52,9 @@ from manor.lithos.formats.sandbox import (
     SandboxConfig,
     default_sandbox_problems,
 )
-from manor.lithos.formats.service_map_file import standby_path
-from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate, read_shipped_updates
-from manor.lithos.formats.state import InstanceStatus, MasterStatus, read_status
+from manor.host.lithos_files.service_map_file import standby_path
+from manor.host.lithos_files.shipped_updates import ShippedFiles, ShippedUpdate, read_shipped_updates
+from manor.host.lithos_files.state import InstanceStatus, MasterStatus, read_status
 from manor.model.limits import SCHEDULE_AWAITED_S
 from manor.model.names import is_plain_name
 from manor.model.network.service_map import (

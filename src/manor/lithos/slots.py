@@ -12,11 +12,11 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.final_exits import FinalExit
-from manor.lithos.formats.output import JOURNAL, log_of
-from manor.lithos.formats.processes import ProcessEntry, entry_of_instance
-from manor.lithos.formats.state import Ending, InstanceState, InstanceStatus, Record
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.final_exits import FinalExit
+from manor.host.lithos_files.output import JOURNAL, log_of
+from manor.host.lithos_files.processes import ProcessEntry, entry_of_instance
+from manor.host.lithos_files.state import Ending, InstanceState, InstanceStatus, Record
 from manor.lithos.policies import first_probe_in_s
 from manor.lithos.validation.results import Address, Broken, DesiredState, Instance, ResolvedProbe
 from manor.lithos.validation.sandbox_changes import describe_pending

@@ -20,13 +20,13 @@ from typing import Final
 
 import msgspec
 
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.final_exits import FinalExit
+from manor.host.lithos_files.state import Drain, Ending, InstanceStatus, Life, Record
 from manor.lithos import events as e
 from manor.lithos import hooks
 from manor.lithos.agenda import Agenda
 from manor.lithos.events import Actions
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.final_exits import FinalExit
-from manor.lithos.formats.state import Drain, Ending, InstanceStatus, Life, Record
 from manor.lithos.policies import is_restarted, longest_stop_s
 from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed
 from manor.lithos.transitions import exits, readiness, saving, starting, stopping, stores

@@ -8,6 +8,7 @@ release.py      a release, for its writers and its readers; `declaration.py` is 
 versions.py     the order of a role's versions, and which of them can run
 ingress/        routes, and what a node's ingress serves
 network/        the service map, and the state of a node's network
+volumes/        which node has a volume's live copy
 rules/          the scheduler's rules that clients apply too: update order, handover, readiness
 views/          services, releases and volumes as users see them
 health/         what counts as a problem

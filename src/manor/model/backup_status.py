@@ -1,4 +1,4 @@
-"""The state of a node's off-site backups, as `manor.backup` writes it. It holds no secrets. Times are ms since 1970."""
+"""The state of a node's off-site backups, as `data/backup/` writes it, without secrets. Times are ms since 1970."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from manor.volumes.node_copies import shared_name
-from manor.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, RestorePoint
+from manor.model.volumes.node_copies import shared_name
+from manor.model.volumes.pin import ContinuousBackup, OffSiteBackup, RestorableSpan, RestorePoint
 
 LATE_AFTER_MS: Final = 6 * 3_600_000
 _MISSED_TURNS: Final = 3

@@ -6,7 +6,7 @@ from typing import Final
 
 from manor.model.actions import Action
 from manor.model.schedule import found_at
-from manor.volumes.operation import Operation, OperationId
+from manor.model.volumes.operation import Operation, OperationId
 
 _CLUSTER: Final = "_cluster"
 

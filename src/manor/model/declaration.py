@@ -16,7 +16,7 @@ from manor.model.ingress.route_options import DeclaredRoute
 from manor.model.ingress.routes import Domain, PublishedPort, parse_published
 from manor.model.network.field_types import HostName, ListenPort
 from manor.model.schedule import ADDRESS_OF, COUNT_MAX, LITHOS
-from manor.volumes.replication import SIZE_MAX, SIZE_MIN
+from manor.model.volumes.replication import SIZE_MAX, SIZE_MIN
 
 ROUTES_BYTES_MAX: Final = 128 * 1024  # of a role; every node gets them in each schedule
 DAY_S: Final = 86_400.0

@@ -7,7 +7,7 @@ from typing import Annotated, NamedTuple, TypeAlias
 
 from msgspec import Meta, Struct
 
-from manor.delivery.origin import ANCESTORS_MAX
+from manor.model.origin import ANCESTORS_MAX
 
 _Commit: TypeAlias = Annotated[str, Meta(max_length=64)]
 

@@ -1,8 +1,8 @@
 """The protocol number, which says whether a command and a node fit together.
 
 Raise it in a release whose commands need something that the nodes of the last release lack, or the other way round.
-A node has it in its report and in `PROTOCOL_FILE`, and `client/protocol_check.py` compares it. Daemons compare nothing:
-they work with those of the previous protocol, because `manor setup` upgrades one node at a time.
+A node has it in its report and in `PROTOCOL_FILE`, and `deploy/client/protocol_check.py` compares it. Daemons compare
+nothing: they work with those of the previous protocol, because `manor setup` upgrades one node at a time.
 """
 
 from __future__ import annotations

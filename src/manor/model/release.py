@@ -12,11 +12,11 @@ from typing import Annotated, Any, Final, Literal, Self
 import msgspec
 from msgspec.structs import replace
 
-from manor.delivery.origin import Origin
-from manor.delivery.project_section import PROJECT_KEY, MountRecord, ProjectSection, read_project_section
 from manor.model.documents import convert_leniently
 from manor.model.network.service_map import MAX_WAIT_S_MAX
-from manor.volumes.mounts import ServiceMounts, VolumeMount, unpinned_volumes
+from manor.model.origin import Origin
+from manor.model.project_section import PROJECT_KEY, MountRecord, ProjectSection, read_project_section
+from manor.model.volumes.mounts import ServiceMounts, VolumeMount, unpinned_volumes
 
 MAX_WAIT_S: Final = 30  # of a connection during a pause, by default
 WATCH_S_MIN: Final = 10
@@ -52,7 +52,7 @@ class ImageSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class HostnameRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a release records about a service's host name; see `deployment/assemble/hostnames.py`."""
+    """What a release records about a service's host name; see `deploy/deployment/assemble/hostnames.py`."""
 
     stated: str = ""  # in the Compose file
     kept: str | None = None

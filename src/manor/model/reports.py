@@ -14,11 +14,11 @@ from manor.model.network.expected_ports import ListeningPorts
 from manor.model.network.status import NetworkStatus
 from manor.model.protocol import PROTOCOL, UNSTATED_PROTOCOL
 from manor.model.protocol_1 import ReportFields
+from manor.model.volumes.operation import Progress
+from manor.model.volumes.replication import StorageReport
+from manor.model.volumes.stores import Store
+from manor.model.volumes.unsaved import KilledServer
 from manor.model.writable_layers import LayerUsage
-from manor.volumes.operation import Progress
-from manor.volumes.replication import StorageReport
-from manor.volumes.stores import Store
-from manor.volumes.unsaved import KilledServer
 
 REPORT_BYTES_MAX: Final = 256 * 1024
 CONTAINER_FORMAT: Final = 5  # docs/internals/formats.md says what each has added
@@ -147,7 +147,7 @@ class NodeReport(ReportFields, msgspec.Struct, frozen=True, kw_only=True):
     storage: StorageReport | None = None  # None: replicated storage is not enabled on it
     killed_servers: list[KilledServer] = []  # the last one of each volume
     layers: dict[str, LayerUsage] = {}  # by instance name, also of stopped ones
-    abandoned_locks: list[str] = []  # see `volumes/abandoned_locks.py`
+    abandoned_locks: list[str] = []  # see `host/volumes/abandoned_locks.py`
 
     def accepts_images(self, sandbox: str) -> bool:
         return self.default_sandbox or sandbox in self.sandboxes

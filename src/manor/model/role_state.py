@@ -24,10 +24,10 @@ from manor.model.responses import Phase
 from manor.model.schedule import found_at
 from manor.model.verdict import Counts, Verdict
 from manor.model.versions import version_key
-from manor.volumes.merge import merge_operations, merge_pins
-from manor.volumes.operation import Operation
-from manor.volumes.pin import State, VolumePin
-from manor.volumes.stores import Store
+from manor.model.volumes.merge import merge_operations, merge_pins
+from manor.model.volumes.operation import Operation
+from manor.model.volumes.pin import State, VolumePin
+from manor.model.volumes.stores import Store
 
 # daemon -> slot -> host name -> instances
 Places = dict[str, dict[str, dict[str, int]]]

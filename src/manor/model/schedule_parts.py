@@ -17,18 +17,18 @@ from typing import Any, Self
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from manor.delivery.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.documents import convert_leniently
 from manor.model.ingress.assets import AssetSource
 from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.network.service_map import ReleaseIp
+from manor.model.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.responses import NodeMode, RoleInfo
 from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
 from manor.model.schedule import COUNT_MAX, found_at
-from manor.volumes.node_copies import node_of_copy, shared_name
-from manor.volumes.operation import Operation
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.node_copies import node_of_copy, shared_name
+from manor.model.volumes.operation import Operation
+from manor.model.volumes.pin import VolumePin
 
 _MAPPING = (dict, Mapping)  # checking for dict first is several times faster
 

@@ -10,7 +10,7 @@ import _signal  # type: ignore[import-not-found]  # `signal` costs 4 ms
 import os
 import sys
 
-from manor.container.launch import LaunchFailed
+from manor.host.container.launch import LaunchFailed
 from manor.vagga.warm_start import plan_cache, runner
 
 

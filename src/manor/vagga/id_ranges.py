@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import id_map
-from manor.kernel.id_map import IdMap
+from manor.host.kernel import id_map
+from manor.host.kernel.id_map import IdMap
 from manor.vagga.errors import PreparationError
 
 ID_MAX: Final = 2**32 - 2  # the last number is -1, "no id"

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from importlib import import_module
 from typing import Final, NoReturn
 
-from manor.kernel.startup import importing
+from manor.host.kernel.startup import importing
 from manor.vagga.build_stamp import is_probably_current
 
 SHARED_MODULES: Final = (
@@ -24,9 +24,9 @@ SHARED_MODULES: Final = (
     "socket",
     "manor.config.loader",
     "manor.config.program_errors",
-    "manor.container.plan",
-    "manor.delivery.layers",
-    "manor.kernel.id_map",
+    "manor.host.container.plan",
+    "manor.images.layers",
+    "manor.host.kernel.id_map",
     "manor.vagga.builder_choice",
     "manor.vagga.image_store.file_index",
     "manor.vagga.inputs.dockerfile_syntax",

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.model.backup_status import NodeBackups
 from manor.model.stored_backups import order_of
 

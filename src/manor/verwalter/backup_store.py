@@ -16,13 +16,13 @@ from typing import BinaryIO, Final
 import aiohttp
 
 from manor.config.errors import ManorError
+from manor.host.kernel.files import sync_directory
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.kernel.files import sync_directory
+from manor.http.trust.keys import PurposeKeys
 from manor.lithos.process_config import is_plain_name
 from manor.model.schedule import BackupJob
-from manor.trust.keys import PurposeKeys
 from manor.verwalter.backup_files import expire_files, record_volume_id
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -56,7 +56,7 @@ class BackupStore:
 
     async def download(self, sandbox: str, job: BackupJob, into: BinaryIO) -> None:
         """Copy a backup from the node `job.source`. Raises OSError, ManorError."""
-        from manor.databases.dump_check import DumpCheck  # most nodes never need it
+        from manor.host.databases.dump_check import DumpCheck  # most nodes never need it
 
         members = self._node.membership
         peer = next((id for id in members.responsive if members.members[id].hostname == job.source), None)

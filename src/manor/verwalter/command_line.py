@@ -17,9 +17,9 @@ import msgspec
 
 from manor import VERSION
 from manor.config.errors import ManorError
-from manor.ports import CANTAL_PORT
-from manor.trust.keys import CLUSTER_KEY_FILE
-from manor.trust.tokens import TOKENS_FILE
+from manor.config.ports import CANTAL_PORT
+from manor.http.trust.keys import CLUSTER_KEY_FILE
+from manor.http.trust.tokens import TOKENS_FILE
 from manor.verwalter.settings import (
     Identity,
     Options,

@@ -10,8 +10,8 @@ from typing import Final
 
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
+from manor.config.findings import warn
 from manor.config.loader import ConfigError, load_file
-from manor.findings import warn
 from manor.model.declaration import Declaration
 from manor.verwalter.metadata import read_tree
 from manor.verwalter.query_check import promql_problems

@@ -16,8 +16,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     # A handler rather than SIG_IGN, which child processes would inherit.
     signal.signal(signal.SIGHUP, lambda *_: None)
     from manor.config.errors import ConfigError, ManorError
-    from manor.kernel.startup import preload_http_client
-    from manor.kernel.threads import preload_msgspec_types
+    from manor.host.kernel.startup import preload_http_client
+    from manor.host.kernel.threads import preload_msgspec_types
     from manor.verwalter.command_line import configure_logging, parse_arguments, read_options, refuse_insecure
     from manor.verwalter.settings import read_secrets
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.kernel.prometheus import Counter, Gauge, Histogram
+from manor.host.kernel.prometheus import Counter, Gauge, Histogram
 from manor.verwalter.election.node import Node
 from manor.verwalter.errors import DOMAINS, Errors
 

@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.model.responses import Decision
 from manor.model.schedule import Envelope
 from manor.verwalter.scheduler.history import INDEX

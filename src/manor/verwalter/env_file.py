@@ -6,8 +6,8 @@ from typing import Final
 
 import msgspec
 
+from manor.http.trust.keys import PurposeKeys
 from manor.model.stored_env import ClusterEnv
-from manor.trust.keys import PurposeKeys
 
 FILE_NAME: Final = "env.sealed"
 KEY_PURPOSE: Final = "env"

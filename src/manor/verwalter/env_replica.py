@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.http.trust.keys import PurposeKey, PurposeKeys
 from manor.model.stored_env import PROJECT_BYTES_MAX, ClusterEnv, EnvEntry, ProjectEnv, merge_envs, revise_entries
-from manor.trust.keys import PurposeKey, PurposeKeys
 from manor.verwalter.env_file import open_env, seal_env
 from manor.verwalter.replica import MergingReplica, ReplicationFailed, Transport
 

@@ -21,7 +21,7 @@ import msgspec
 
 from manor.config.errors import ConfigError
 from manor.config.loader import load_data
-from manor.kernel.inotify import Watches
+from manor.host.kernel.inotify import Watches
 
 log = logging.getLogger(__name__)
 

@@ -17,10 +17,10 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.http.trust.tokens import Identity
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.ingress.status import options_digest
 from manor.model.schedule import found_at
-from manor.trust.tokens import Identity
 
 HIDDEN: Final = "<hidden>"
 HIDDEN_HASH: Final = "{SHA}hidden_____________________="

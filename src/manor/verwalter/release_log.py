@@ -18,8 +18,8 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from manor.kernel.clock import settled_time
-from manor.kernel.files import write_whole
+from manor.host.kernel.clock import settled_time
+from manor.host.kernel.files import write_whole
 from manor.model.role_state import RoleState
 from manor.model.views.events import ReleaseEvent, events_in
 from manor.verwalter.election.network import Peers

@@ -14,7 +14,7 @@ from typing import Final, Generic, Protocol, TypeVar
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 
 log = logging.getLogger(__name__)
 

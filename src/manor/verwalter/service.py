@@ -21,18 +21,18 @@ import aiohttp
 from manor import VERSION
 from manor.cantal.query_client import Client
 from manor.config.errors import ConfigError, ManorError
+from manor.host.kernel import heap
+from manor.host.kernel.files import DISK_FAILURES
+from manor.host.kernel.sd_notify import notify
 from manor.http.connections import ConnectionLimiter
 from manor.http.service import AuditRecord, Running, Service, start
 from manor.http.static_files import APPLICATION, single_page_application
-from manor.kernel import heap
-from manor.kernel.files import DISK_FAILURES
-from manor.kernel.sd_notify import notify
+from manor.http.trust.keys import REMOVED_FILE
+from manor.http.trust.requests import RequestVerifier
 from manor.model.limits import INCOMING_CONNECTIONS_MAX, OPEN_FILES
 from manor.model.schedule import Envelope
 from manor.model.stored_env import ClusterEnv
 from manor.model.wal_copies import DIRECTORY as WAL_COPIES_DIRECTORY
-from manor.trust.keys import REMOVED_FILE
-from manor.trust.requests import RequestVerifier
 from manor.verwalter import env_file, service_manager
 from manor.verwalter.api.certificates import CertificateHandlers, PeerTransport
 from manor.verwalter.api.env import EnvHandlers
@@ -58,7 +58,7 @@ from manor.verwalter.health.backup_ages import publish_backup_ages
 from manor.verwalter.health.backup_errors import watch_backups
 from manor.verwalter.health.monitor import HealthMonitor
 from manor.verwalter.images.service import ImageService
-from manor.verwalter.ingress.publisher import IngressPublisher
+from manor.verwalter.ingress_publisher import IngressPublisher
 from manor.verwalter.metadata import read_tree, watch
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.render.applied_schedule import AppliedScheduleWriter

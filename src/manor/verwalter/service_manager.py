@@ -9,7 +9,7 @@ import threading
 import time
 from typing import Final
 
-from manor.kernel.sd_notify import notify
+from manor.host.kernel.sd_notify import notify
 
 STUCK_STATUS: Final = 91
 STUCK_AFTER_S: Final = 30.0

@@ -16,10 +16,10 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ManorError
 from manor.config.loader import load_file
+from manor.config.ports import VERWALTER_PORT, with_port
 from manor.config.units import AbsolutePath, Check, Duration, Length, Pattern, Range, Size
-from manor.ports import VERWALTER_PORT, with_port
-from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
-from manor.trust.tokens import TOKENS_FILE, Tokens
+from manor.http.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
+from manor.http.trust.tokens import TOKENS_FILE, Tokens
 
 PORT: Final = VERWALTER_PORT
 MIB: Final = 1024 * 1024

@@ -17,8 +17,8 @@ import msgspec
 import zstandard
 
 from manor.config.errors import ManorError
-from manor.kernel.clock import newest_first
-from manor.kernel.files import UNFINISHED, write_whole
+from manor.host.kernel.clock import newest_first
+from manor.host.kernel.files import UNFINISHED, write_whole
 from manor.model.schedule import BadSchedule, Envelope, decode, encode
 
 STATE_BYTES_MAX: Final = 16 * 1024 * 1024  # election.json of 10,000 members has 1 MiB, deployed.json less

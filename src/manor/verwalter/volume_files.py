@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Final, get_args
 
 from manor.config.errors import ManorError
+from manor.host.volumes.attached import replicated_path
+from manor.host.volumes.disk.volume import Volume
+from manor.host.volumes.fence import remove_fence
+from manor.host.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, require_current, require_disk
 from manor.lithos import process_config as lithos
-from manor.volumes.attached import replicated_path
-from manor.volumes.disk.volume import Volume
-from manor.volumes.fence import remove_fence
-from manor.volumes.node_copies import node_of_copy, shared_name
-from manor.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes, require_current, require_disk
-from manor.volumes.request import FileOperation, VolumeRequest
+from manor.model.volumes.node_copies import node_of_copy, shared_name
+from manor.model.volumes.request import FileOperation, VolumeRequest
 
 _ON_LOCAL_COPY: Final = ("remove", "remove-earlier-content", "remove-with-images")
 
@@ -42,7 +42,7 @@ def find_current_local_volume(master: Path, key: str) -> Volume:
 
 def delete_volume(master: Path, key: str, *, wait: bool = True) -> None:
     """Delete a forgotten volume, with its images and earlier content. Raises ManorError, OSError."""
-    from manor.ceph.pool import remove_images_of
+    from manor.host.ceph.pool import remove_images_of
 
     volume = _find_local_volume(master, key)
     _remove_copy(volume, master, key, wait=wait)

@@ -1,4 +1,4 @@
-"""The routes that connect this node's workers of `manor.transfer` to the leader and to those of other nodes.
+"""The routes that connect this node's workers of `manor.data.transfer` to the leader and to those of other nodes.
 
 A worker is root, and this daemon is not. It passes on their data, which is encrypted with a key that it never has.
 """
@@ -17,8 +17,8 @@ from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.model.schedule import Envelope
+from manor.model.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, view_operation
 from manor.verwalter.decoded_schedule import decode_schedule
-from manor.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, view_operation
 
 _HEARD_WITHIN_S: Final = 30.0
 _RESPONSE_WITHIN_S: Final = 25.0

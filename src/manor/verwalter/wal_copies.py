@@ -1,7 +1,7 @@
 """Pass a database's newest WAL on to a second node, and store what other nodes pass to this one.
 
-The backup daemon sends it, and uploads a stored copy once its source is silent; see `backup/continuous/second_copy.py`.
-Between nodes it is encrypted with the cluster key.
+The backup daemon sends it, and uploads a stored copy once its source is silent; see
+`data/backup/continuous/second_copy.py`. Between nodes it is encrypted with the cluster key.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ import aiohttp
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.host.kernel.files import write_whole
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.kernel.files import write_whole
 from manor.model.names import is_volume_key
 from manor.model.wal_copies import CHUNK_BYTES, COPY_PATH, HEADER_FILE, RELAY_PATH, WalChunk
 from manor.verwalter.election.network import Peers

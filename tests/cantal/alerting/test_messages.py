@@ -13,9 +13,9 @@ from manor.cantal.alerting.evaluator import GroupEvaluator
 from manor.cantal.alerting.problem_details import Problem, add_details
 from manor.cantal.alerting.receivers import Notification
 from manor.cantal.alerting.rules import builtin_groups
-from manor.kernel.files import write_whole
-from manor.trust.keys import generate_key
-from manor.trust.tokens import make_token
+from manor.host.kernel.files import write_whole
+from manor.http.trust.keys import generate_key
+from manor.http.trust.tokens import make_token
 from tests.cantal.agent_runner import Agent, running
 from tests.verwalter.cluster import ALONE, SITE, running_cluster
 from tests.waiting import wait_until

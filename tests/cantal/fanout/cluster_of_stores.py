@@ -19,8 +19,8 @@ from manor.cantal.store.store import Store
 from manor.http.api_style import FORGIVING
 from manor.http.h11_server import Server
 from manor.http.service import Service
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import RequestVerifier
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import RequestVerifier
 
 INTERVAL_MS = 2_000
 

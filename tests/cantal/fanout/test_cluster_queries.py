@@ -35,8 +35,8 @@ from manor.cantal.promql.engine import Evaluation, Steps
 from manor.cantal.promql.syntax import parse
 from manor.cantal.store.series import labels_of
 from manor.cantal.store.store import Store
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import sign
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import sign
 from tests.cantal.fanout.cluster_of_stores import INTERVAL_MS, Node, cluster_of, filled
 
 TICKS = 150

@@ -32,7 +32,7 @@ from manor.cantal.gossip.messages import (
     Update,
     rank_of,
 )
-from manor.trust.keys import ClusterKeys
+from manor.http.trust.keys import ClusterKeys
 
 PLAIN = Codec(None)
 SEALED = Codec(ClusterKeys.parse("ab" * 32, "key").purpose("gossip"))

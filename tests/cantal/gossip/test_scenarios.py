@@ -15,7 +15,7 @@ import pytest
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.members import BYTES_A_MEMBER_MAX
 from manor.cantal.gossip.messages import Direction, MemberChanged, Packet, Record, State
-from manor.trust.keys import ClusterKeys
+from manor.http.trust.keys import ClusterKeys
 from tests.cantal.gossip.simulated_cluster import EPOCH_MS, Node, World, address_of
 from tests.simulation.network import LinkConditions
 from tests.simulation_size import FIRST_SEED, seeds, size

@@ -4,8 +4,8 @@ from subprocess import PIPE, Popen
 
 from manor.cantal.sources import processes
 from manor.cantal.sources.containers import container_at
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig, Places
 from manor.lithos.instance.secret_arguments import store_arguments
 from tests.cantal.sources.manual_scanner import Scanned
 

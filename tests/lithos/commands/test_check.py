@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from manor.kernel import mounts
-from manor.kernel.files import write_whole
-from manor.lithos.formats.switch_request import SwitchRequest, request_switch
+from manor.host.kernel import mounts
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.switch_request import SwitchRequest, request_switch
 from tests.lithos.machine import SLEEPER, Machine
 from tests.waiting import wait_until
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from manor.kernel import mounts
-from manor.kernel.process import is_alive
-from manor.lithos.formats.state import RecordStore
+from manor.host.kernel import mounts
+from manor.host.kernel.process import is_alive
+from manor.host.lithos_files.state import RecordStore
 from manor.lithos.process_config import Places, read_job_result, read_master
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.ports import free_port

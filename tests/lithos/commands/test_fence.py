@@ -9,19 +9,19 @@ import msgspec
 import pytest
 
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
-from manor.kernel.process import is_alive
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.process import is_alive
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import RecordStore
+from manor.host.volumes.fence import FenceRequest
+from manor.host.volumes.stale_writes import CLOCK_SKEW_MS, is_written_after
 from manor.lithos.commands.fence import fence_volumes
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.stale_watcher import check_stale_copies
 from manor.lithos.process_config import read_master
 from manor.model.reports import Sandbox
+from manor.model.volumes.request import VolumeRequest
 from manor.verwalter.render.node_report import _with_stale_copies
 from manor.verwalter.volume_files import respond
-from manor.volumes.fence import FenceRequest
-from manor.volumes.request import VolumeRequest
-from manor.volumes.stale_writes import CLOCK_SKEW_MS, is_written_after
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
 from tests.lithos.machine import BIN
 from tests.waiting import wait_until

@@ -11,12 +11,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.databases.schema import MIGRATION_TABLES
-from manor.kernel.files import write_whole
+from manor.host.databases.schema import MIGRATION_TABLES
+from manor.host.kernel.files import write_whole
+from manor.host.shell import shell_command, shell_script
+from manor.host.shell.statuses import BUSY
 from manor.model.data_observation import DataRequest
 from manor.model.network.service_map import ServiceMap
-from manor.shell import shell_command, shell_script
-from manor.shell.statuses import BUSY
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.master_config import Places
+from manor.host.volumes.fence import FenceRequest, LiftRequest, LiftResult
 from manor.lithos.commands.fence import fence_volumes, lift_fence
-from manor.lithos.formats.master_config import Places
 from manor.lithos.process_config import read_killed_servers, read_master
-from manor.volumes.fence import FenceRequest, LiftRequest, LiftResult
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 

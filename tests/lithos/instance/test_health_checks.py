@@ -18,10 +18,10 @@ from typing import Any
 
 import pytest
 
-from manor.kernel.process import boottime
+from manor.host.kernel.process import boottime
+from manor.host.lithos_files.container import Probe, Tmpfs
+from manor.host.lithos_files.state import Record, RecordStore
 from manor.lithos.events import ProbeDone, RunProbe
-from manor.lithos.formats.container import Probe, Tmpfs
-from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.instance import health_checks as probes
 from manor.lithos.instance.health_checks import CONCURRENT_PROBES_PER_SANDBOX, Prober
 from manor.lithos.instance.notify import NotifySockets

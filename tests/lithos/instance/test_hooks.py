@@ -4,7 +4,7 @@ import signal
 
 import pytest
 
-from manor.kernel import process
+from manor.host.kernel import process
 from tests.lithos.commands.test_one_off import ONE_OFF, prepare
 from tests.lithos.instance.test_own_ids import WEB
 from tests.lithos.instance.test_undisturbed import start

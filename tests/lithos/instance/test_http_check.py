@@ -5,9 +5,9 @@ import socket
 
 import pytest
 
+from manor.host.lithos_files.container import HttpProbe, Probe
+from manor.host.lithos_files.state import Record
 from manor.lithos.events import RunProbe
-from manor.lithos.formats.container import HttpProbe, Probe
-from manor.lithos.formats.state import Record
 from manor.lithos.instance import http_check
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.master.threads import in_thread

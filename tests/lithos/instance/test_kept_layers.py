@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from manor.cantal.sources.container_images import Image, measure_writable_layer
-from manor.delivery.attributes import ATTRIBUTES_FILE
-from manor.kernel import mounts
-from manor.lithos.formats.master_config import Places
+from manor.host.kernel import mounts
+from manor.host.lithos_files.master_config import Places
+from manor.images.attributes import ATTRIBUTES_FILE
 from manor.lithos.instance.kept_layers import KeptLayers
 from manor.lithos.process_config import read_master
 from manor.lithos.validation.machine_config import read_configured, wanted

@@ -16,10 +16,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.kernel import cgroups
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.output import OutputReader, log_of, output_files, part, times_of
-from manor.lithos.formats.state import Record
+from manor.host.kernel import cgroups
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.output import OutputReader, log_of, output_files, part, times_of
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.log_rotation import TIMES_BYTES_MAX, is_large, note_time, open_log, rotate_open, write_line
 from manor.lithos.master.file_watcher import LIFE_EVERY_S, FileWatcher
 from manor.lithos.process_config import Line

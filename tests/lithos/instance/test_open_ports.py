@@ -7,9 +7,9 @@ from ipaddress import ip_address
 
 import pytest
 
+from manor.host.lithos_files.container import Probe
+from manor.host.lithos_files.state import Record
 from manor.lithos.events import RunProbe
-from manor.lithos.formats.container import Probe
-from manor.lithos.formats.state import Record
 from manor.lithos.instance import open_ports
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.master.threads import in_thread

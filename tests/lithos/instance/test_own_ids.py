@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from manor.delivery.attributes import ATTRIBUTES_FILE
-from manor.delivery.hard_links import LINKS_FILE
-from manor.delivery.layers import LAYER_FILE, LayerFile
-from manor.kernel import mounts
-from manor.kernel.files import closing_fd
+from manor.host.kernel import mounts
+from manor.host.kernel.files import closing_fd
+from manor.host.lithos_files.field_types import Span
+from manor.host.lithos_files.master_config import DEFAULT_ID_POOL
+from manor.images.attributes import ATTRIBUTES_FILE
+from manor.images.hard_links import LINKS_FILE
+from manor.images.layers import LAYER_FILE, LayerFile
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.field_types import Span
-from manor.lithos.formats.master_config import DEFAULT_ID_POOL
 from manor.lithos.instance import data_volumes
 from manor.lithos.instance.own_ids import allocate_range
 from manor.lithos.process_config import encrypt_secret

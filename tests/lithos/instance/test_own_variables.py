@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.lithos.formats.container import ContainerConfig
+from manor.host.lithos_files.container import ContainerConfig
 from manor.lithos.instance.own_variables import sets_variable
 from manor.lithos.instance.plan import environment
 from tests.lithos.commands.test_cmd import Terminal

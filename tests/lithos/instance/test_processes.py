@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from manor.container.pid_one import discards_signal
-from manor.lithos.formats.container import DataVolume
+from manor.host.container.pid_one import discards_signal
+from manor.host.lithos_files.container import DataVolume
 from manor.lithos.instance.hostname import hostname_of
 from tests.lithos.desired_state import instance, limits
 from tests.lithos.instance.test_own_ids import WEB, config, run
@@ -95,7 +95,7 @@ def test_a_slow_start_outlasts_a_reload_and_the_time_limit(machine):
     """The start works, in a thread of its own as when it builds a layer, for twice as long as one may hang."""
     slow = """
 import os, signal, time
-from manor.kernel.namespaces import with_private_mounts
+from manor.host.kernel.namespaces import with_private_mounts
 from manor.lithos import supervisor
 supervisor.HOLD_WITHIN_S = loop.START_WITHIN_S = 3.0
 loop.PROGRESS_EVERY_S = 0.5

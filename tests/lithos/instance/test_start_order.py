@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.database_claims import Claim, Writer
 from manor.lithos.instance.start_order import Sharer, find_predecessor
 

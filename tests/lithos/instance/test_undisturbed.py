@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import process
+from manor.host.kernel import process
 from tests.lithos.instance.test_own_ids import WEB
 from tests.lithos.machine import BIN, shell
 from tests.waiting import wait_until

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.kernel import mounts
-from manor.lithos.formats.container import DataVolume
+from manor.host.kernel import mounts
+from manor.host.lithos_files.container import DataVolume
 from manor.lithos.instance import volume_guard
 from manor.lithos.instance.data_volumes import prepare_volume
 from manor.lithos.instance.shipped_volumes import with_shipped_files

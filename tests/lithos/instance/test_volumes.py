@@ -10,7 +10,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
-from manor.deployment.execute.shipped_updates import fetch_shipped_notices
+from manor.deploy.deployment.execute.shipped_updates import fetch_shipped_notices
 from manor.verwalter.api.logs import LogHandlers
 from tests.lithos.instance.test_own_ids import config, image, run  # noqa: F401 (a fixture)
 from tests.waiting import wait_until

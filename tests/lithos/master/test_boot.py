@@ -9,16 +9,16 @@ import pytest
 
 from manor.cli.nodes import start
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
-from manor.kernel.process import boot_id
+from manor.data.volume_operations.evidence import ClusterKnowledge
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.process import boot_id
+from manor.host.volumes.fence import FenceRequest
 from manor.lithos.commands.boot_override import override_boot_hold
 from manor.lithos.commands.fence import fence_volumes
 from manor.lithos.process_config import AppliedSchedule, ProcessEntry, ScheduledDaemon
 from manor.model.schedule_parts import Schedule
-from manor.volume_operations.evidence import ClusterKnowledge
-from manor.volumes.fence import FenceRequest
+from tests.deploy.provision.installed_node import installed_node
 from tests.lithos.machine import PATIENCE_S
-from tests.provision.installed_node import installed_node
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from manor.kernel import cgroups, mounts
-from manor.kernel.process import boot_id, is_alive, parent
-from manor.lithos.formats.state import Record, RecordStore
+from manor.host.kernel import cgroups, mounts
+from manor.host.kernel.process import boot_id, is_alive, parent
+from manor.host.lithos_files.state import Record, RecordStore
 from tests import busy_mounts
 from tests.lithos.machine import BIN, PATIENCE_S, SLEEPER, Machine, shell
 from tests.simulation_size import size
@@ -152,8 +152,8 @@ def test_commands_come_to_their_own_end_whatever_the_master_does(machine: Machin
 
 BEGINS = """
 import itertools
-from manor.kernel import cgroups, process
-from manor.lithos.formats import state
+from manor.host.kernel import cgroups, process
+from manor.host.lithos_files import state
 
 numbers, read_all = itertools.count(1), state.RecordStore.read_all
 
@@ -478,7 +478,7 @@ def test_a_master_begins_whatever_is_left_or_lacking(machine: Machine) -> None:
     gone = Record(name="shop/cmd.gone.7", owner="cmd", config='{"image":"x","config":"/x"}', id="shop+cmd.gone.7+1",
                   boot_id=boot_id(), state="running")  # fmt: skip
     RecordStore(machine.run_dir / "containers").write(gone)
-    lacking = "from manor.kernel import inotify\ndef none(): raise OSError(24, 'Too many open files')\n"
+    lacking = "from manor.host.kernel import inotify\ndef none(): raise OSError(24, 'Too many open files')\n"
     machine.start(program=changed(machine, f"{lacking}inotify.Watches = none"))
     machine.wait_states(loud_0="ready", web_0="ready")
     wait_until(lambda: "Cannot remove what shop+cmd.gone.7+1 has left" in machine.log(), machine.describe)
@@ -491,7 +491,7 @@ def test_a_master_begins_whatever_is_left_or_lacking(machine: Machine) -> None:
 
 INJECTED = """
 import random
-from manor.lithos.formats import state
+from manor.host.lithos_files import state
 from manor.lithos import supervisor
 from manor.lithos.instance import health_checks as probes
 from manor.lithos.master import file_watcher as keeper

@@ -6,8 +6,8 @@ import signal
 
 import pytest
 
-from manor.kernel import mounts
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.kernel import mounts
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.instance.log_rotation import note_time, rotate_open
 from tests.lithos.machine import BIN, SLEEPER, shell
 from tests.lithos.master.test_crash_recovery import WEB, kill, wait_other_pid

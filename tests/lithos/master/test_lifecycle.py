@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.lithos.formats.state import RecordStore
+from manor.host.lithos_files.state import RecordStore
 from tests.lithos.machine import SLEEPER, Machine, shell
 from tests.waiting import wait_until
 

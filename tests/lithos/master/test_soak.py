@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from manor.kernel import cgroups, mounts, process
+from manor.host.kernel import cgroups, mounts, process
 from tests.lithos.machine import Machine, shell
 from tests.ports import free_port
 from tests.simulation_size import seeds, size

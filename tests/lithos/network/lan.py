@@ -13,8 +13,8 @@ from pathlib import Path
 
 import msgspec
 
-from manor.kernel import namespaces, netlink
-from manor.kernel.files import write_whole
+from manor.host.kernel import namespaces, netlink
+from manor.host.kernel.files import write_whole
 from manor.verwalter.scheduler.services import service_map
 from tests.lithos.machine import PATIENCE_S, SLEEPER, Machine, shell
 from tests.verwalter.scheduler.inputs import input_of

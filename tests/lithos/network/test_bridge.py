@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from manor.kernel import namespaces, netlink
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.kernel import namespaces, netlink
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.bridge import make_bridge
 from tests.lithos.machine import PATIENCE_S, Machine, shell
 from tests.waiting import wait_until

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.kernel.tcp_diagnostics import list_sockets, open_channel
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.kernel.tcp_diagnostics import list_sockets, open_channel
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.dead_peers import SILENT_S, dead_networks
 from manor.model.network.service_map import ClusterNode, ServiceMap
 from tests.lithos.machine import SLEEPER, shell

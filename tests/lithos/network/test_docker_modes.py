@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from tests.lithos.machine import SLEEPER
 from tests.lithos.network.lan import CONFIGS, Lan
 from tests.lithos.network.test_overlay import service, settle, start

@@ -3,7 +3,7 @@
 import os
 import socket
 
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.listeners import LISTEN_WITHIN_S, find_listeners
 from manor.lithos.network.port_tracker import PortTracker
 from manor.model.network.expected_ports import ExpectedPorts

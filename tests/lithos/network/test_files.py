@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from manor.lithos.formats.service_map_file import read_service_map
+from manor.host.lithos_files.service_map_file import read_service_map
 from manor.lithos.network.hosts_file import prepare_hosts, update_hosts
 
 DB = {"sandbox": "shop", "number": 1, "ports": {"5432/tcp": 61001}}

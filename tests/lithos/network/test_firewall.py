@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from manor.cli.doctor import firewall
-from manor.findings import Severity
-from manor.lithos.formats.master_config import MasterConfig
+from manor.config.findings import Severity
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network import forwarding_check
 from manor.lithos.network.host_firewall import open_firewall
 from manor.lithos.network.monitor import NetworkMonitor

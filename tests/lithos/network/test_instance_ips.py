@@ -5,8 +5,8 @@ import signal
 
 import pytest
 
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.service_map_file import read_service_map
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.service_map_file import read_service_map
 from manor.lithos.network.routing import virtual_ip
 from tests.lithos.network.lan import CONFIGS, Lan
 from tests.lithos.network.test_overlay import service, settle, start

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.kernel import process
-from manor.kernel.tcp_diagnostics import TcpSocket
-from manor.lithos.formats.state import Drain
+from manor.host.kernel import process
+from manor.host.kernel.tcp_diagnostics import TcpSocket
+from manor.host.lithos_files.state import Drain
 from manor.lithos.network.last_requests import LastRequests, Traffic, is_awaited, is_in_progress
 from manor.lithos.network.streams import Stream
 

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.service_map_file import read_service_map
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.service_map_file import read_service_map
 from manor.lithos.network.closed_ports import find_closed_ports
 from manor.lithos.network.monitor import NetworkMonitor
 from manor.lithos.network.peer_checks import plan_probes

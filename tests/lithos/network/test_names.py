@@ -3,7 +3,7 @@
 import random
 import struct
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network import dns
 from manor.lithos.network.access import plan_instance_names
 from manor.lithos.network.host_firewall import wanted_rules

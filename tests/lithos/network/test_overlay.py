@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import cgroups, netlink
-from manor.lithos.formats.state import RecordStore
+from manor.host.kernel import cgroups, netlink
+from manor.host.lithos_files.state import RecordStore
 from manor.lithos.network.name_service import NameService
 from tests.lithos.machine import shell
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load

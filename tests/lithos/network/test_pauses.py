@@ -15,9 +15,9 @@ import time
 
 import pytest
 
-from manor.kernel import cgroups
-from manor.kernel.process import boottime
-from manor.lithos.formats.state import RecordStore
+from manor.host.kernel import cgroups
+from manor.host.kernel.process import boottime
+from manor.host.lithos_files.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.network.draining import MUTE_AHEAD_S
 from manor.lithos.network.pauses import Hold

@@ -14,10 +14,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from manor.deploy.provision.proof import run_group
+from manor.deploy.provision.proof_plan import plan_services
 from manor.lithos.network import dns
 from manor.lithos.self_test.protocol import Check, Outcome, Result, Start, View
-from manor.provision.proof import run_group
-from manor.provision.proof_plan import plan_services
 from tests.lithos.network.lan import Lan
 from tests.waiting import wait_until
 
@@ -136,7 +136,7 @@ def test_a_node_that_the_leader_lists_as_dead_fails(lan, monkeypatch):
     lan.schedule["roles"] = {"blog": {"services": {"db": {"listen": [80]}}}}
     b.state = "dead"
     lan.publish()
-    monkeypatch.setattr("manor.provision.proof.AGREED_WITHIN_S", float("-inf"))
+    monkeypatch.setattr("manor.deploy.provision.proof.AGREED_WITHIN_S", float("-inf"))
     found = run_group({"a": command(a), "b": command(b)}, {"a": a.address, "b": b.address}, has_leader=lambda: True)
     assert (found["a"], verdicts(found["b"])) == ([], [(Check.NETWORK, Outcome.FAILED)])
 

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from manor.kernel import netlink
-from manor.lithos.formats.state import RecordStore
+from manor.host.kernel import netlink
+from manor.host.lithos_files.state import RecordStore
 from tests.lithos.network.lan import CONFIGS, Lan, load
 from tests.waiting import wait_until
 

@@ -10,15 +10,15 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from manor.kernel.process import boottime
+from manor.host.kernel.process import boottime
+from manor.host.lithos_files.state import Drain, RecordStore
 from manor.lithos import policies
-from manor.lithos.formats.state import Drain, RecordStore
 from manor.lithos.network.last_requests import LastRequests
 from manor.lithos.network.streams import read_streams
 from manor.model.ingress.routes import declared_routes
+from tests.ingress.nginx import Ingress
 from tests.lithos.machine import PATIENCE_S
 from tests.lithos.network.lan import CONFIGS, Lan
-from tests.verwalter.ingress.nginx import Ingress
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.system

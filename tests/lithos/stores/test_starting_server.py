@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from manor.databases.engines import SERVERS
-from manor.databases.survey import read_contents
-from manor.lithos.databases.running import servers_among
+from manor.host.databases.detection.running import servers_among
+from manor.host.databases.engines import SERVERS
+from manor.host.databases.survey import read_contents
 from manor.lithos.stores.ledger import Existing, Trial
 from manor.lithos.stores.trial import loads_data
 from manor.lithos.stores.usage import observe_stores

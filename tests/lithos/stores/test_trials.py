@@ -9,11 +9,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from manor.kernel import process
-from manor.kernel.files import remove_tree, write_whole
-from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule
+from manor.host.kernel import process
+from manor.host.kernel.files import remove_tree, write_whole
+from manor.host.lithos_files.applied_schedule import APPLIED_SCHEDULE_FILE, AppliedSchedule
 from manor.model.network.service_map import ServiceMap
-from manor.volumes.stores import Succession
+from manor.model.volumes.stores import Succession
 from tests.lithos.stand_ins.images import CACHE, make_image, unpacked_packages
 from tests.waiting import wait_until
 

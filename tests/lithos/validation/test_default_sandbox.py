@@ -4,9 +4,9 @@ import os
 
 import pytest
 
+from manor.host.lithos_files.container import DataVolume, Persistent
 from manor.lithos import process_config as lithos
 from manor.lithos.commands import clean
-from manor.lithos.formats.container import DataVolume, Persistent
 from manor.lithos.validation import image as image_checks
 from manor.lithos.validation.machine_config import read_configured
 from manor.lithos.validation.report import check

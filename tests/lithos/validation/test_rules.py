@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from manor.lithos.formats.container import (
+from manor.host.lithos_files.container import (
     ChoiceVariable,
     DottedNameVariable,
     HttpProbe,
@@ -21,8 +21,8 @@ from manor.lithos.formats.container import (
     Tmpfs,
     VariableType,
 )
-from manor.lithos.formats.field_types import IdMapEntry, Span
-from manor.lithos.formats.processes import ProcessEntry, config_log_document, entry_of_instance
+from manor.host.lithos_files.field_types import IdMapEntry, Span
+from manor.host.lithos_files.processes import ProcessEntry, config_log_document, entry_of_instance
 from manor.lithos.validation.resolve import image_name_problem
 from manor.lithos.validation.results import HostPath
 from manor.lithos.validation.variables import substitute, value_problem

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel import mounts
-from manor.kernel.files import remove_tree
+from manor.host.kernel import mounts
+from manor.host.kernel.files import remove_tree
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.image_store.layers import normalize_layer, walk_files
 from manor.vagga.image_store.store import locked

@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from manor.deployment.assemble.build_images import build_role_images
-from manor.deployment.options import DeployOptions
-from manor.deployment.release import DeployFailed
+from manor.deploy.deployment.assemble.build_images import build_role_images
+from manor.deploy.deployment.options import DeployOptions
+from manor.deploy.deployment.release import DeployFailed
 from tests.vagga.projects import BUSY_PROGRAMS, copy_programs
 
 pytestmark = pytest.mark.system

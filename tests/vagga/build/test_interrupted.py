@@ -16,7 +16,7 @@ from typing import Final
 
 import pytest
 
-from manor.kernel import mounts
+from manor.host.kernel import mounts
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.image_store.layers import normalize_layer
 from tests.simulation_size import seeds, size

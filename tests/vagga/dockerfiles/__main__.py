@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.demo.docker import docker_node, run
+from tests.cli.demo.docker import docker_node, run
 from tests.vagga.dockerfiles import cases, generated
 from tests.vagga.dockerfiles.plain_docker import BUILD, CONFIG, SERVER, build, options, pack
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations

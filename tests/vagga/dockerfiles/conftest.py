@@ -2,7 +2,7 @@ import json
 
 import pytest
 
-from tests.demo.docker import with_debian_13_buildah
+from tests.cli.demo.docker import with_debian_13_buildah
 from tests.vagga.dockerfiles.project import write_project
 
 

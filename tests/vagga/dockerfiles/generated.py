@@ -5,7 +5,7 @@ import json
 import random
 from pathlib import Path
 
-from tests.demo.docker import run
+from tests.cli.demo.docker import run
 from tests.vagga.dockerfiles import cases
 from tests.vagga.dockerfiles.plain_docker import pack
 from tests.vagga.oci_images import layer, write_layout

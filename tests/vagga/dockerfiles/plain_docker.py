@@ -4,7 +4,7 @@ import base64
 import json
 import subprocess
 
-from tests.demo.docker import run
+from tests.cli.demo.docker import run
 from tests.vagga.dockerfiles import cases
 
 SERVER = "127.0.0.1:8000"  # in the node

@@ -7,15 +7,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from manor.compose.build_access import build_credentials
-from manor.compose.image_steps import Source, image_sources
-from manor.compose.images import base_containers, project_root
-from manor.compose.parser.loader import Selection, load_project
-from manor.compose.parser.model import Diagnostics
-from manor.compose.service import Service
-from manor.compose.yaml_output import dump
 from manor.config.errors import ManorError
-from manor.deployment.assemble.build_context import BuildContext, describe_file
+from manor.deploy.compose.build_access import build_credentials
+from manor.deploy.compose.image_steps import Source, image_sources
+from manor.deploy.compose.images import base_containers, project_root
+from manor.deploy.compose.parser.loader import Selection, load_project
+from manor.deploy.compose.parser.model import Diagnostics
+from manor.deploy.compose.service import Service
+from manor.deploy.compose.yaml_output import dump
+from manor.deploy.deployment.assemble.build_context import BuildContext, describe_file
 from manor.vagga.inputs.build_credentials import VARIABLE
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.dockerfile import Dockerfile

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from manor.vagga.inputs.build_credentials import VARIABLE
-from tests.compose.stand_in_images import files_layer
-from tests.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
+from tests.cli.demo.docker import choose_image_store, client_environment, docker_node, forwarded, run
+from tests.deploy.compose.stand_in_images import files_layer
 from tests.vagga.dockerfiles.cases import docker_archive
 from tests.vagga.dockerfiles.private_registry import private_registry
 from tests.vagga.dockerfiles.project import ARGUMENTS, RECORDING, observations, write_project

@@ -8,8 +8,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from manor.compose.yaml_output import Tagged, dump
-from manor.delivery.source import shared_layers
+from manor.deploy.compose.yaml_output import Tagged, dump
+from manor.images.source import shared_layers
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.copy_plan import NotPlannable

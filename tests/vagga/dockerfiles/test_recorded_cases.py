@@ -9,10 +9,9 @@ from typing import NamedTuple
 
 import pytest
 
-from manor.compose.yaml_output import Tagged, dump
+from manor.deploy.compose.yaml_output import Tagged, dump
 from manor.vagga.inputs.build_credentials import VARIABLE, BuildCredentials
-from tests.builder import harness
-from tests.demo.docker import (
+from tests.cli.demo.docker import (
     choose_image_store,
     client_environment,
     docker_node,
@@ -20,6 +19,7 @@ from tests.demo.docker import (
     run,
     with_debian_13_buildah,
 )
+from tests.deploy.builder import harness
 from tests.vagga.dockerfiles import cases, plain_docker
 from tests.vagga.dockerfiles.project import serve, with_archive_owners
 from tests.waiting import NODE_ERRORS, wait_until

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import pytest
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 from tests.vagga.projects import ProjectFolder, shared_cache
 from tests.waiting import wait_until
 

@@ -27,7 +27,7 @@ from typing import Any
 import pytest
 import zstandard
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.store import Store
 from manor.vagga.inputs import archives, downloads

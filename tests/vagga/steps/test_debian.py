@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from tests.vagga.projects import USER, ProjectFolder, make_tiny, own_project
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.alone("debian"), pytest.mark.timeout(600)]

@@ -73,7 +73,8 @@ def test_a_kept_plan_holds_until_something_it_stands_on_changes(steady: Tiny) ->
     assert "manor.vagga.warm_start.plan_cache" in modules
     ours = {name for name in modules if name.startswith("manor")}
     assert ours == {
-        "manor", "manor.container", "manor.container.launch", "manor.kernel", "manor.kernel.user_namespaces",
+        "manor", "manor.host", "manor.host.container", "manor.host.container.launch",
+        "manor.host.kernel", "manor.host.kernel.user_namespaces",
         "manor.vagga", "manor.vagga.entry",
         "manor.vagga.warm_start", "manor.vagga.warm_start.plan_cache", "manor.vagga.warm_start.runner",
     }  # fmt: skip
@@ -121,13 +122,14 @@ def test_an_include_that_is_saved_after_it_was_read_is_read_again(steady: Tiny) 
     program = """if True:
         import sys
         from pathlib import Path
-        from manor.vagga import entry, reading
-        parse = reading.parse
+        from manor.vagga import entry
+        from manor.vagga.project import loader
+        parse = loader.parse
         def late(*args, **more):
             parsed = parse(*args, **more)
             Path("inc.yaml").write_text("new")
             return parsed
-        reading.parse = late
+        loader.parse = late
         sys.exit(entry.main())
         """
     words = [*project.before, sys.executable, "-c", program, "show"]
@@ -174,8 +176,9 @@ def test_an_interrupt_during_a_start_ends_it_before_the_command_runs(steady: Tin
     project.out("make")
     program = """if True:
         import os, signal, sys
-        from manor.vagga import entry, kept
-        kept.unchanged = lambda files: not os.kill(os.getpid(), signal.SIGINT)
+        from manor.vagga import entry
+        from manor.vagga.warm_start import plan_cache
+        plan_cache.unchanged = lambda files: not os.kill(os.getpid(), signal.SIGINT)
         sys.exit(entry.main())
         """
     words = [*project.before, sys.executable, "-c", program, "make"]

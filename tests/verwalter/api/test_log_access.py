@@ -2,9 +2,9 @@
 
 import pytest
 
-from manor.kernel.files import write_whole
-from manor.trust.keys import generate_key
-from manor.trust.tokens import make_token
+from manor.host.kernel.files import write_whole
+from manor.http.trust.keys import generate_key
+from manor.http.trust.tokens import make_token
 from manor.verwalter.render.logs import DeploymentLogs
 from tests.verwalter.cluster import running_cluster
 from tests.waiting import wait_until

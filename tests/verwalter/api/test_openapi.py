@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from manor.http.client import Client
-from manor.trust.tokens import make_token
+from manor.http.trust.tokens import make_token
 from manor.verwalter.api.certificates import CertificateHandlers
 from manor.verwalter.api.env import EnvHandlers
 from manor.verwalter.api.openapi import OPERATIONS

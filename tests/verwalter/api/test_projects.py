@@ -7,15 +7,15 @@ import msgspec
 import pytest
 
 from manor import cli
-from manor.client.problems import fetch_problems
+from manor.deploy.client.problems import fetch_problems
+from manor.deploy.provision.clusters import Cluster, ClusterFile
 from manor.http.client import Client
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import CertificateInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import image_sources, is_compose_project
 from manor.model.views.overview import Project, list_projects
-from manor.provision.clusters import Cluster, ClusterFile
-from tests.compose.test_compiler import Compiled
+from tests.deploy.compose.test_compiler import Compiled
 from tests.verwalter.cluster import ALONE, SITE, running_cluster
 from tests.waiting import wait_until
 

@@ -6,12 +6,12 @@ import re
 import msgspec
 import pytest
 
+from manor.host.kernel.files import write_whole
 from manor.http.client import Client
-from manor.kernel.files import write_whole
+from manor.http.trust.keys import generate_key
+from manor.http.trust.tokens import Identity, make_token
 from manor.model.ingress.routes import declared_routes, scheduled_routes
 from manor.model.ingress.status import IngressStatus, has_applied, options_digest, routes_digest
-from manor.trust.keys import generate_key
-from manor.trust.tokens import Identity, make_token
 from manor.verwalter.redaction import HIDDEN, Redaction
 from manor.verwalter.scheduler.explain import difference
 from tests.verwalter.cluster import SETTINGS, running_cluster

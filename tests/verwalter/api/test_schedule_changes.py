@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.client import connection, wait
+from manor.deploy.client import connection, wait
 from manor.http.client import Client, Refused
 from manor.verwalter.api.schedule_changes import ScheduleChanges
 from tests.verwalter.cluster import ALONE, running_cluster

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 
 from manor.config.errors import ManorError
+from manor.host.kernel.files import write_whole
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
-from manor.kernel.files import write_whole
+from manor.http.trust.keys import generate_key
+from manor.http.trust.tokens import DELETE_VOLUMES, Identity, make_token
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 from manor.model.responses import LastBackup
-from manor.trust.keys import generate_key
-from manor.trust.tokens import DELETE_VOLUMES, Identity, make_token
 from manor.verwalter.api.volume_deletion import LastBackups, VolumeDeletion, after_last_backup
 from tests.verwalter.cluster import Cluster, with_sandbox
 from tests.waiting import wait_until

@@ -6,12 +6,12 @@ import sys
 import pytest
 
 from manor.cli.access import certificate
+from manor.deploy.provision import clusters
 from manor.http.client import Client
-from manor.provision import clusters
-from manor.trust.keys import generate_key
+from manor.http.trust.keys import generate_key
+from tests.ingress.nginx import Ingress
 from tests.verwalter.certificates.pebble import Pebble, self_signed
 from tests.verwalter.cluster import SITE, Cluster, running_cluster, with_sandbox
-from tests.verwalter.ingress.nginx import Ingress
 from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(600)]
@@ -87,7 +87,7 @@ def test_a_domain_is_served_over_http_until_the_ca_is_up_and_then_over_https(tmp
         cluster.start()
         plan = ingress.directory / "plan.json"
         wait_until(plan.exists, "a plan", 180)
-        ingress.spawn(sys.executable, "-m", "manor.verwalter.ingress.runner", ingress.directory, ingress.directory)
+        ingress.spawn(sys.executable, "-m", "manor.ingress.runner", ingress.directory, ingress.directory)
 
         def reported():
             problems = cluster.ask("alpha", "problems")[1]["problems"]

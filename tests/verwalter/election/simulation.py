@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.config.ports import VERWALTER_PORT
 from manor.model.schedule import Envelope, ancestors_of, hash_of, in_order
-from manor.ports import VERWALTER_PORT
 from manor.verwalter.election.leader_election import Leader
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import NodeId

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from manor.http.trust.keys import ClusterKeys
 from manor.model.limits import NODES_MAX
 from manor.model.schedule import Envelope, ancestors_of, hash_of, true_parents
-from manor.trust.keys import ClusterKeys
 from manor.verwalter.election.leader_election import (
     Electing,
     Election,

@@ -6,16 +6,16 @@ import os
 import pytest
 from prometheus_client.multiprocess import MultiProcessCollector
 
+from manor.cli import verwalter_ctl as ctl
 from manor.cli.doctor.problems import check_problems
 from manor.cli.nodes import status
-from manor.client.problems import fetch_problems
-from manor.client.usage import fetch_usage
+from manor.deploy.client.problems import fetch_problems
+from manor.deploy.client.usage import fetch_usage
+from manor.deploy.provision import clusters
 from manor.http.client import Client, ClientError
+from manor.http.trust.keys import generate_key
 from manor.model.health.usage import QUERIES
 from manor.model.responses import Decisions
-from manor.provision import clusters
-from manor.trust.keys import generate_key
-from manor.verwalter import ctl
 from tests.lithos.conftest import guest, machine  # noqa: F401
 from tests.lithos.machine import BIN, shell
 from tests.verwalter.cluster import ALONE, SITE, running_cluster

@@ -10,13 +10,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from manor.ingress.asset_store import AssetStore
 from manor.model.ingress.assets import AssetSource, sources_digest
 from manor.model.network.service_map import ReleaseIp
 from manor.model.schedule_parts import Schedule, ServiceBackend, ServicePart
 from manor.verwalter.images.assets import AssetKeeper, _ready_number
-from manor.verwalter.ingress.asset_store import AssetStore
-from tests.verwalter.ingress.test_asset_requests import routes, serving
-from tests.verwalter.ingress.test_asset_store import Site, replaced, withdrawn
+from tests.ingress.test_asset_requests import routes, serving
+from tests.ingress.test_asset_store import Site, replaced, withdrawn
 
 
 class Node(Site):

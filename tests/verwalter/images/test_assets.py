@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.compose.deployment import Deployer
-from tests.demo.snapshot import installed_machines
+from tests.cli.demo.snapshot import installed_machines
+from tests.deploy.compose.deployment import Deployer
 from tests.vagga.oci_images import busybox_layer, layer, write_layout
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -7,7 +7,7 @@ import pytest
 from aiohttp import ClientSession, web
 from aiohttp.test_utils import RawTestServer
 
-from manor.delivery.errors import BadUsage
+from manor.model.delivery_errors import BadUsage
 from manor.verwalter.election.network import Peers
 from manor.verwalter.images.downloads import LEASE_S, DownloadSlots, read_objects
 

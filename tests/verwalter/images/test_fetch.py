@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from manor.delivery.errors import BadUsage, Busy, DeliveryError, ImageMalformed, NameTaken
+from manor.model.delivery_errors import BadUsage, Busy, DeliveryError, ImageMalformed, NameTaken
 from manor.verwalter.errors import Errors
 from manor.verwalter.images import fetch
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from manor.delivery.layers import LAYER_FILE, LayerFile
-from manor.delivery.manifest import build
-from manor.delivery.receiver import Place, Receiver
-from manor.kernel import mounts
-from tests.delivery.test_receiver import Node
+from manor.host.kernel import mounts
+from manor.images.layers import LAYER_FILE, LayerFile
+from manor.images.manifest import build
+from manor.images.receiver import Place, Receiver
+from tests.images.test_receiver import Node
 from tests.verwalter.cluster import ALONE, SITE, Cluster
 from tests.waiting import wait_until
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from manor.kernel.process import boot_id
-from manor.lithos.formats import applied_schedule as applied_format
+from manor.host.kernel.process import boot_id
+from manor.host.lithos_files import applied_schedule as applied_format
 from manor.lithos.process_config import (
     AppliedSchedule,
     ProcessEntry,

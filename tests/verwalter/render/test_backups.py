@@ -2,10 +2,10 @@
 
 import pytest
 
+from manor.host.volumes.disk.volume import Volume
 from manor.model.schedule import BackupJob
 from manor.verwalter.render.protocol import RenderRequest
 from manor.verwalter.render.renderer import _write_backup
-from manor.volumes.disk.volume import Volume
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ def test_a_dump_without_the_volumes_tables_is_no_backup(tmp_path, monkeypatch, c
         (tmp_path / name).write_text(content)
     dump = f"--\n-- PostgreSQL database dump\n{statements}\n-- PostgreSQL database dump complete"
     monkeypatch.setattr("manor.verwalter.volume_files.find_volume", lambda _master, _key: Volume(tmp_path))
-    monkeypatch.setattr("manor.volumes.capture.local_dump_command", lambda _master, _instance, command: command)
+    monkeypatch.setattr("manor.host.volumes.capture.local_dump_command", lambda _master, _instance, command: command)
     job = BackupJob(volume="data", file="1.dump", keep=1, command=["printf", "%s", dump], instance="db.0")
 
     result = _write_backup(RenderRequest(kind="backup", sandbox="shop"), job, 1)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from manor.lithos.formats.job_results import write_job_result
+from manor.host.lithos_files.job_results import write_job_result
 from manor.model.schedule import Envelope
 from manor.verwalter.errors import Errors
 from manor.verwalter.render import manual_runs

@@ -3,9 +3,9 @@
 import asyncio
 from types import SimpleNamespace
 
+from manor.host.volumes.presence import read_own_volumes
 from manor.lithos.instance.database_stop import MemoryServers
 from manor.verwalter.render.own_volumes import OwnVolumesWriter
-from manor.volumes.presence import read_own_volumes
 
 
 def test_a_node_learns_when_a_volume_has_left_it(tmp_path):

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.service_map_file import read_service_map
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.service_map_file import read_service_map
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.router import Router
 from manor.lithos.network.routing import node_subnet, plan_routes
 from manor.model.network.service_map import ServiceMap

@@ -13,10 +13,10 @@ import random
 import sys
 from collections import Counter
 
+from manor.deploy.provision.errors import SetupFailed
+from manor.deploy.provision.forgetting import view_of
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_nodes
-from manor.provision.errors import SetupFailed
-from manor.provision.forgetting import view_of
 from manor.verwalter.scheduler.simulation import DEAD_MS
 from tests.verwalter.scheduler.inputs import members_of
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, running, simulate

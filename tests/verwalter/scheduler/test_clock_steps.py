@@ -9,18 +9,18 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.backup.model import STORED, BackupSnapshot
+from manor.data.backup.model import STORED, BackupSnapshot
+from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.model.reports import Reports
 from manor.model.role_state import Parent, merge_role
 from manor.model.schedule import ANCESTORS_MAX, Envelope, ancestors_of, true_parents
 from manor.model.schedule_parts import Schedule
 from manor.model.views.announcements import list_announcements
+from manor.model.volumes.merge import record_start
+from manor.model.volumes.pin import Arrival, VolumeLock, VolumePin
+from manor.model.volumes.transitions import Event, begin_generation
 from manor.verwalter.release_log import ReleaseLog
 from manor.verwalter.scheduler.clock_steps import on_present_clock
-from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volumes.merge import record_start
-from manor.volumes.pin import Arrival, VolumeLock, VolumePin
-from manor.volumes.transitions import Event, begin_generation
 from tests.verwalter.scheduler.inputs import input_of
 from tests.verwalter.scheduler.simulated_cluster import CLUSTER, after, changes, release, settle, simulate, site
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy

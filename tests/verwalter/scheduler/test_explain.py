@@ -13,11 +13,11 @@ import msgspec
 import pytest
 
 from manor.cli import verwalter_ctl
+from manor.cli.verwalter_ctl import main
+from manor.cli.verwalter_ctl.actions import ActionRefused, rerender
+from manor.cli.verwalter_ctl.session import Session
+from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.http.client import Client
-from manor.provision.clusters import Cluster, ClusterFile, Host
-from manor.verwalter.ctl import main
-from manor.verwalter.ctl.actions import ActionRefused, rerender
-from manor.verwalter.ctl.session import Session
 from manor.verwalter.scheduler import explain as insight
 from manor.verwalter.scheduler.engines import Sources
 from manor.verwalter.scheduler.history import History, Round

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import pytest
 
 from manor.model.reports import Sandbox
-from manor.volumes.operation import Operation, Phase, Step
-from manor.volumes.pin import VolumeLock, VolumePin
-from manor.volumes.policy.copies import left_at, lift_fences
-from manor.volumes.transitions import Event, begin_generation
+from manor.model.volumes.operation import Operation, Phase, Step
+from manor.model.volumes.pin import VolumeLock, VolumePin
+from manor.model.volumes.policy.copies import left_at, lift_fences
+from manor.model.volumes.transitions import Event, begin_generation
 from tests.verwalter.scheduler.simulated_cluster import after, edit_input, settle
 from tests.verwalter.scheduler.test_releases import disks, pin, play
 

@@ -7,16 +7,16 @@ import msgspec
 import pytest
 import yaml
 
-from manor.deployment.plan.guarantees import describe_guarantees
+from manor.deploy.deployment.plan.guarantees import describe_guarantees
 from manor.model.backup_status import report_backups
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
 from manor.model.schedule import found_at
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
+from manor.model.volumes.pin import ContinuousBackup, RestorableSpan, VolumePin
 from manor.verwalter.backup_files import read_backup_status
-from manor.volumes.pin import ContinuousBackup, RestorableSpan, VolumePin
-from tests.backup.places import node_at
-from tests.compose.unbuilt_release import unbuilt_release
+from tests.data.backup.places import node_at
+from tests.deploy.compose.unbuilt_release import unbuilt_release
 from tests.docs.pages import DOCS
 from tests.verwalter.scheduler.simulated_cluster import after, running, simulate
 from tests.verwalter.scheduler.test_replication import Agents

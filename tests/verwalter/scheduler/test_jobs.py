@@ -7,7 +7,7 @@ import pytest
 
 from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import pending_jobs
-from tests.compose.unbuilt_release import unbuilt_release
+from tests.deploy.compose.unbuilt_release import unbuilt_release
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from manor.data.volume_operations.sources import replaced_at
 from manor.model.schedule_parts import Schedule
 from manor.model.views.migrations import describe_pending, has_run_since, migration_warnings, release_of_data
-from manor.volume_operations.sources import replaced_at
-from manor.volumes.coordinator import LEASE_MS
-from manor.volumes.operation import Milestone
+from manor.model.volumes.coordinator import LEASE_MS
+from manor.model.volumes.operation import Milestone
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle
 from tests.verwalter.scheduler.test_releases import DECLARATION, deploy, disks, migrations, pin, play, volume_action
 from tests.verwalter.scheduler.test_volume_copies import lose

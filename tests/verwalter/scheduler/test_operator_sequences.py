@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from manor.model.role_state import ClusterState
 from manor.model.rules.role import RoleRound
+from manor.model.volumes.policy import copies, placement
 from manor.verwalter.scheduler.roles import completion
-from manor.volumes.policy import copies, placement
 from tests.verwalter.scheduler.operator_sequences import (
     LOST_WRITE,
     NEEDLESS_RESTART,

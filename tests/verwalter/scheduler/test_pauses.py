@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.pauses import track_pauses
 from manor.model.network.pause_state import PauseState, pause_state
 from manor.model.network.service_map import ServiceMap

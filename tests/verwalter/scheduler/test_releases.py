@@ -4,8 +4,8 @@ import pytest
 
 from manor.model.schedule_parts import Schedule
 from manor.model.views.compose import is_compose_project
+from manor.model.volumes.operation import Phase
 from manor.verwalter.scheduler.simulation import NewVersion
-from manor.volumes.operation import Phase
 from tests.verwalter.scheduler.simulated_cluster import (
     after,
     answer_to,

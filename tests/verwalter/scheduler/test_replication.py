@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from manor.model.schedule_parts import Schedule
+from manor.model.volumes.damage import Damage
+from manor.model.volumes.policy.unsaved import must_save
+from manor.model.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 from manor.verwalter.scheduler.simulation import NewVersion
-from manor.volumes.damage import Damage
-from manor.volumes.policy.unsaved import must_save
-from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate
 from tests.verwalter.scheduler.test_releases import database, deploy, volume_action
 

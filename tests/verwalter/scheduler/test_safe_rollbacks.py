@@ -6,15 +6,15 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
-from manor.client.conditions.rollout import Observation, Rollout, Trouble
-from manor.client.connection import Connection
-from manor.delivery.progress import JsonDisplay
-from manor.deployment.execute import follow
-from manor.deployment.plan import schema_change
-from manor.deployment.release import DeployFailed
-from manor.deployment.session import Session
+from manor.deploy.client.conditions.rollout import Observation, Rollout, Trouble
+from manor.deploy.client.connection import Connection
+from manor.deploy.deployment.execute import follow
+from manor.deploy.deployment.plan import schema_change
+from manor.deploy.deployment.release import DeployFailed
+from manor.deploy.deployment.session import Session
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.http.client import Refused
-from manor.lithos.formats.master_config import MasterConfig
+from manor.images.progress import JsonDisplay
 from manor.lithos.network.pauses import track_pauses
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule_parts import Schedule

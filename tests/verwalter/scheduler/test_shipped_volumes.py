@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.delivery.project_section import MountRecord
+from manor.model.project_section import MountRecord
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import deployed_mounts
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from manor.client.snapshot import ClusterView
+from manor.deploy.client.snapshot import ClusterView
 from manor.model.ingress.routes import scheduled_routes
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
 from manor.model.schedule_parts import Schedule

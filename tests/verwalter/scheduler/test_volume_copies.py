@@ -8,8 +8,8 @@ import pytest
 from manor.model.reports import Sandbox
 from manor.model.role_state import Parent, merge_cluster
 from manor.model.schedule_parts import Schedule
-from manor.volumes.pin import Arrival, VolumePin
-from manor.volumes.policy.copies import stale_holders
+from manor.model.volumes.pin import Arrival, VolumePin
+from manor.model.volumes.policy.copies import stale_holders
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, running, settle, simulate
 from tests.verwalter.scheduler.test_releases import DECLARATION, database, deploy, disks, pin, play, volume_action
 

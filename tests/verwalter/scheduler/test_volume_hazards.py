@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
+from manor.cli import verwalter_ctl as ctl
 from manor.http.client import Client
-from manor.verwalter import ctl
 from manor.verwalter.scheduler.simulation import NewVersion
 from tests.verwalter.scheduler.simulated_cluster import answer_to
 from tests.verwalter.scheduler.test_watch import HALF, problems, report

@@ -15,7 +15,7 @@ from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Counts, Evidence, has_more_repeats, judge_crashes, judge_errors
 from manor.model.views.events import events_in
 from manor.model.views.listings import describe_roles
-from manor.verwalter.ingress.publisher import version_label
+from manor.verwalter.ingress_publisher import version_label
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
 HALF = {"web.v2": 0.5}

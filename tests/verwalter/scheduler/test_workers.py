@@ -2,14 +2,14 @@
 
 import pytest
 
-from manor.client.snapshot import ClusterView
-from manor.deployment.plan.planner import make_plan
-from manor.deployment.plan.steps import Order, Wanted
-from manor.deployment.state import facts_of, read_state
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.plan.planner import make_plan
+from manor.deploy.deployment.plan.steps import Order, Wanted
+from manor.deploy.deployment.state import facts_of, read_state
 from manor.model.release import ReleaseSpec
 from manor.model.schedule_parts import Schedule
 from manor.model.views.guarantees import ClusterFacts, Effect, Topic, find_guarantees
-from tests.compose.unbuilt_release import unbuilt_release
+from tests.deploy.compose.unbuilt_release import unbuilt_release
 from tests.verwalter.scheduler.simulated_cluster import answer_to, running
 from tests.verwalter.scheduler.watched_project import WatchedProject
 

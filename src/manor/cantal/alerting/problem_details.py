@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from manor.cantal.alerting.alerts import Alert, Alerts
 from manor.cantal.alerting.announcements import Announcement
 from manor.http.client import Client, ClientError
-from manor.trust.requests import sign_as_this_machine
+from manor.http.trust.requests import sign_as_this_machine
 
 RULE: Final = "ManorProblem"
 TIMEOUT_S: Final = 5.0

@@ -12,8 +12,8 @@ import msgspec
 
 from manor.cantal.promql.syntax import NAME, BadQuery, Expression, Selector, Subquery, children, kind, parse
 from manor.config.dialect import CANTAL
+from manor.config.findings import warning_text
 from manor.config.units import Check, Parse, Pattern, Range, format_duration
-from manor.findings import warning_text
 
 DEFAULT_INTERVAL_S: Final = 15.0
 _UNITS: Final = {"y": 365 * 86_400, "w": 7 * 86_400, "d": 86_400, "h": 3600, "m": 60, "s": 1, "ms": 0.001}

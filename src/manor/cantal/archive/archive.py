@@ -22,7 +22,7 @@ from manor.cantal.archive.segment import Section, Segment
 from manor.cantal.compression import CorruptData
 from manor.cantal.promql.arrays import Times
 from manor.cantal.store.store import Store, View
-from manor.kernel.files import UNFINISHED, write_whole
+from manor.host.kernel.files import UNFINISHED, write_whole
 
 KEEP_MS: Final = 14 * 86_400_000
 BYTES_MAX: Final = 200_000_000

@@ -46,9 +46,9 @@ from manor.cantal.promql.diagnostics import Annotations, QueryFailed, QueryTimeo
 from manor.cantal.promql.engine import Evaluation, QueryResult, Steps
 from manor.cantal.promql.syntax import BadQuery, Expression, Selector, parse, resolve_at_modifiers, to_promql
 from manor.cantal.store.store import Store
-from manor.trust.errors import BadSeal
-from manor.trust.keys import PurposeKeys
-from manor.trust.requests import sign
+from manor.http.trust.errors import BadSeal
+from manor.http.trust.keys import PurposeKeys
+from manor.http.trust.requests import sign
 
 DIRECT_MAX: Final = 64
 ANSWER_WITHIN_S: Final = 3.0

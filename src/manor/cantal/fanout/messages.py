@@ -137,7 +137,7 @@ def decode_response(data: bytes) -> NodeResponse:
 
 
 def _decoded(data: bytes, most: int, kind: type[T]) -> T:
-    from manor.trust.plain_cbor import decode_plain
+    from manor.http.trust.plain_cbor import decode_plain
 
     plain = inflate(data, most) if data.startswith(ZSTD_MAGIC) else data
     try:

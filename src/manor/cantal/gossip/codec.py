@@ -48,9 +48,9 @@ from manor.cantal.gossip.messages import (
     rank_of,
     state_of,
 )
-from manor.trust.errors import BadSeal
-from manor.trust.keys import PurposeKeys
-from manor.trust.plain_cbor import decode_plain
+from manor.http.trust.errors import BadSeal
+from manor.http.trust.keys import PurposeKeys
+from manor.http.trust.plain_cbor import decode_plain
 
 MAGIC: Final = b"\xca\x47"
 VERSION: Final = 1

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from manor.cantal.gossip.messages import Direction, Report
 from manor.cantal.gossip.settings import REPLAY_WINDOW
-from manor.trust.replay import SequenceWindow
+from manor.http.trust.replay import SequenceWindow
 
 
 class ReceivedReport(NamedTuple):

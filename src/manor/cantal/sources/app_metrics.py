@@ -32,10 +32,10 @@ from manor.cantal.sources.multiprocess_files import Entries, Key, Malformed, Mer
 from manor.cantal.sources.processes import Process
 from manor.cantal.sources.readers import NO_COLUMNS, Descriptors, SeriesWriter, Tick
 from manor.cantal.store.series import REFUSED, Columns, SeriesTable, labels_of
-from manor.kernel import syscalls
-from manor.kernel.files import closing_fd
-from manor.kernel.fs_credentials import FileIdentity, opening_files_as
-from manor.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
+from manor.host.kernel import syscalls
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.fs_credentials import FileIdentity, opening_files_as
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks, open_inside
 
 ENVIRONMENT_BYTES_MAX: Final = 128 << 10
 VARIABLES: Final = (b"PROMETHEUS_MULTIPROC_DIR=", b"prometheus_multiproc_dir=")

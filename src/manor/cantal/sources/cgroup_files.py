@@ -21,7 +21,7 @@ from manor.cantal.sources.readers import (
     text_of,
 )
 from manor.cantal.store.series import labels_of
-from manor.kernel.cgroups import Layout
+from manor.host.kernel.cgroups import Layout
 
 DeviceName = Callable[[str], str]
 GroupFile = Callable[[object, DeviceName], FileSource]

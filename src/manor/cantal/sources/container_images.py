@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from manor.cantal.sources.sysfs import read_text
-from manor.kernel.files import closing_fd
-from manor.kernel.mounts import parse_mount
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.mounts import parse_mount
 
 PROCESSES_TRIED_MAX: Final = 4
 _OVERLAY: Final = "overlay"  # the source of such a mount

@@ -31,8 +31,8 @@ from manor.cantal.sources.readers import (
 )
 from manor.cantal.sources.sysfs import read_text
 from manor.cantal.store.series import Columns, JoinedColumns, labels_of
-from manor.kernel.cgroups import parse_layout
-from manor.kernel.mounts import parse_mount
+from manor.host.kernel.cgroups import parse_layout
+from manor.host.kernel.mounts import parse_mount
 
 LISTED_EVERY: Final = 5  # ticks; directory mtimes are too coarse to reveal every change
 GROUPS_MAX: Final = 20_000  # per hierarchy

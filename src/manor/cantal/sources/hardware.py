@@ -25,7 +25,7 @@ from manor.cantal.sources import sysfs
 from manor.cantal.sources.readers import NO_COLUMNS, SLOW, SeriesWriter, Tick
 from manor.cantal.sources.sysfs import read_text
 from manor.cantal.store.series import Columns, labels_of
-from manor.kernel.mounts import Mount, parse_mount
+from manor.host.kernel.mounts import Mount, parse_mount
 
 Sample: TypeAlias = tuple[Labels, float]
 JOB: Final = ("job", "node")

@@ -35,7 +35,7 @@ from manor.cantal.store.chunk import CHUNK_TICKS, SealedChunk, seal
 from manor.cantal.store.series import SeriesTable
 from manor.cantal.store.store import Contents, Store
 from manor.config.errors import ManorError
-from manor.kernel.files import UNFINISHED, write_whole
+from manor.host.kernel.files import UNFINISHED, write_whole
 
 MAGIC: Final = b"CANTALH\x02"
 CHUNK_FILE_BYTES_MAX: Final = 1 << 30

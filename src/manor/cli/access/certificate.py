@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
-from manor.client.tables import span_ms
-from manor.client.wait import to_stderr
 from manor.config.errors import ManorError
-from manor.deployment.execute.ingress_changes import wait_for_certificates
+from manor.deploy.client import changes
+from manor.deploy.client.tables import span_ms
+from manor.deploy.client.wait import to_stderr
+from manor.deploy.deployment.execute.ingress_changes import wait_for_certificates
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Refused
 from manor.model.responses import CertificateInfo

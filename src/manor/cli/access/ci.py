@@ -7,15 +7,15 @@ import base64
 import re
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
-from manor.client.options import duration
-from manor.client.tables import print_json
 from manor.config.errors import ManorError
+from manor.deploy.client import changes
+from manor.deploy.client.options import duration
+from manor.deploy.client.tables import print_json
+from manor.deploy.provision import administration
+from manor.deploy.provision.ci_logins import create_login, remove_login
+from manor.deploy.provision.members import refresh_members
 from manor.http.agent_clock import cluster_time
-from manor.provision import administration
-from manor.provision.ci_logins import create_login, remove_login
-from manor.provision.members import refresh_members
-from manor.trust.tokens import make_token
+from manor.http.trust.tokens import make_token
 
 
 def _name(text: str) -> str:

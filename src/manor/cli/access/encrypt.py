@@ -7,7 +7,7 @@ import sys
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.deployment.queries import ENABLE, fetch_default_sandbox
+from manor.deploy.deployment.queries import ENABLE, fetch_default_sandbox
 from manor.lithos.process_config import encrypt_secret, is_plain_name
 
 

@@ -15,13 +15,21 @@ from typing import NoReturn
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup.history import format_time
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Command, Context, Parser
-from manor.compose.env_entries import ENV_KINDS, check_order, format_assignment, join_file, position_for, read_values
-from manor.compose.parser.model import Diagnostics
-from manor.compose.parser.resolve import shown_path
-from manor.compose.stored_files import (
+from manor.config.errors import ManorError, NotFound, visible
+from manor.data.backup.history import format_time
+from manor.deploy.compose.env_entries import (
+    ENV_KINDS,
+    check_order,
+    format_assignment,
+    join_file,
+    position_for,
+    read_values,
+)
+from manor.deploy.compose.parser.model import Diagnostics
+from manor.deploy.compose.parser.resolve import shown_path
+from manor.deploy.compose.stored_files import (
     DOTENV,
     Checkout,
     StoredFiles,
@@ -30,12 +38,11 @@ from manor.compose.stored_files import (
     read_entries,
     require_ignored,
 )
-from manor.config.errors import ManorError, NotFound, visible
-from manor.deployment.assemble.shared_secrets import find_shared_secrets
-from manor.deployment.options import DeployOptions
-from manor.deployment.queries import fetch_roles
-from manor.deployment.stored_env import edit_env, fetch_env
-from manor.kernel.files import write_whole
+from manor.deploy.deployment.assemble.shared_secrets import find_shared_secrets
+from manor.deploy.deployment.options import DeployOptions
+from manor.deploy.deployment.queries import fetch_roles
+from manor.deploy.deployment.stored_env import edit_env, fetch_env
+from manor.host.kernel.files import write_whole
 from manor.model.stored_env import WHOLE_FILE, EnvBackup, EnvEntry, ProjectEnv, describe_edit, edit_towards
 
 
@@ -243,8 +250,8 @@ def _print_backups(context: Context, backups: Sequence[EnvBackup]) -> None:
 
 
 def _restore(context: Context) -> None:
-    from manor.backup.protocol import ReadEnvBackup
-    from manor.volume_operations.backup_nodes import call
+    from manor.data.backup.protocol import ReadEnvBackup
+    from manor.data.volume_operations.backup_nodes import call
 
     env = _fetch(context)
     project, wanted = context.project.name, context.options.id
@@ -274,8 +281,8 @@ def _restore(context: Context) -> None:
 
 
 def _list_backups(context: Context) -> list[EnvBackup]:
-    from manor.backup.protocol import ListEnvBackups
-    from manor.volume_operations.backup_nodes import call
+    from manor.data.backup.protocol import ListEnvBackups
+    from manor.data.volume_operations.backup_nodes import call
 
     return call(context.cluster.remote(_login(context)), ListEnvBackups()).env_backups
 

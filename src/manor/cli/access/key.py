@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from manor.cli.runner import Command, Context
-from manor.provision import administration
+from manor.deploy.provision import administration
 
 
 def _rotate(context: Context) -> None:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from manor.cli.access.token import token_name
 from manor.cli.runner import Command, Context, Parser
-from manor.client.options import read_token
-from manor.provision import administration
-from manor.provision.clusters import DEFAULT, Cluster
+from manor.deploy.client.options import read_token
+from manor.deploy.provision import administration
+from manor.deploy.provision.clusters import DEFAULT, Cluster
 
 
 def _arguments(parser: Parser) -> None:

@@ -11,24 +11,24 @@ from functools import partial
 import msgspec
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
-from manor.client.conditions.ingress import CONFIRMED_WITHIN_S
-from manor.client.snapshot import ClusterSnapshot, fetch_schedule
-from manor.client.wait import Done, Outcome, Waiting
 from manor.config.errors import ManorError
 from manor.config.units import parse_size
-from manor.container.plan import CAPABILITIES
-from manor.deployment.execute.ingress_changes import wait_for_refusals, wait_for_withdrawal
-from manor.deployment.execute.updates import apply_action
-from manor.deployment.queries import ENABLE, fetch_default_sandbox
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.ingress import CONFIRMED_WITHIN_S
+from manor.deploy.client.snapshot import ClusterSnapshot, fetch_schedule
+from manor.deploy.client.wait import Done, Outcome, Waiting
+from manor.deploy.deployment.execute.ingress_changes import wait_for_refusals, wait_for_withdrawal
+from manor.deploy.deployment.execute.updates import apply_action
+from manor.deploy.deployment.queries import ENABLE, fetch_default_sandbox
+from manor.deploy.provision.members import refresh_members
+from manor.deploy.provision.revocation import Revocation
+from manor.deploy.provision.sandboxes import allow, revoke
+from manor.host.container.plan import CAPABILITIES
 from manor.http.client import ClientError, Refused
 from manor.lithos.process_config import is_plain_name
 from manor.model.allowances import Allowances
 from manor.model.allowed_domains import is_exact_domain
 from manor.model.cluster_actions import AllowDomain
-from manor.provision.members import refresh_members
-from manor.provision.revocation import Revocation
-from manor.provision.sandboxes import allow, revoke
 
 # The container formats that came with these sandbox options.
 

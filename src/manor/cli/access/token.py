@@ -8,12 +8,12 @@ import re
 from typing import get_args
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client.options import duration
-from manor.client.tables import print_json
+from manor.deploy.client.options import duration
+from manor.deploy.client.tables import print_json
+from manor.deploy.provision import administration
 from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
-from manor.provision import administration
-from manor.trust.tokens import DELETE_VOLUMES, Role, make_token
+from manor.http.trust.tokens import DELETE_VOLUMES, Role, make_token
 
 
 def token_name(text: str) -> str:

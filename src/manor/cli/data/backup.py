@@ -1,25 +1,25 @@
-"""`manor backup`: off-site backups of named volumes. The nodes' side is the package `manor.backup`."""
+"""`manor backup`: off-site backups of named volumes. The nodes' side is the package `manor.data.backup`."""
 
 from __future__ import annotations
 
 import math
 from functools import partial
 
-from manor.backup.choice.facts import is_selected
-from manor.backup.history import UnclearChoice
-from manor.backup.protocol import Drill
 from manor.cli.data.backup_enable import disable, enable, enable_arguments
 from manor.cli.data.backup_list import backed_up_name, list_backups, remove_backups, selected_name
 from manor.cli.data.backup_restore import parse_time, restore
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.client import changes
-from manor.client.conditions.volumes import backups_listed
-from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
 from manor.config.errors import ManorError, NotFound
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volume_operations.backup_sets import back_up_together
-from manor.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
+from manor.data.backup.choice.facts import is_selected
+from manor.data.backup.history import UnclearChoice
+from manor.data.backup.protocol import Drill
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.data.volume_operations.backup_sets import back_up_together
+from manor.data.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.volumes import backups_listed
+from manor.deploy.client.timeouts import REPORT_ARRIVES_WITHIN_S
 
 
 def _nodes(context: Context) -> BackupNodes:

@@ -16,26 +16,34 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.backup.config import NEVER, S3_KEYS, WINDOW_S, BackupConfig, BackupSettings, Repository, sftp_destination
-from manor.backup.model import OFF_SITE, BackupFailed
-from manor.backup.protocol import CheckRepository, InitRepository
 from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.runner import Context, Parser
-from manor.client import changes
-from manor.client.tables import span_ms
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.kernel.files import write_whole
+from manor.data.backup.model import OFF_SITE, BackupFailed
+from manor.data.backup.protocol import CheckRepository, InitRepository
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.backup_nodes import BackupNodes, call, upload_latest_writes
+from manor.data.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
+from manor.deploy.client import changes
+from manor.deploy.client.tables import span_ms
+from manor.deploy.provision.credentials import require_current_release
+from manor.deploy.provision.joining import in_parallel
+from manor.deploy.provision.packages import install_restic
+from manor.deploy.provision.remote import Remote
+from manor.deploy.provision.ssh_nodes import SshNodes
+from manor.deploy.provision.survey import Survey, publish, survey_cluster
+from manor.host.backup_settings import (
+    NEVER,
+    S3_KEYS,
+    WINDOW_S,
+    BackupConfig,
+    BackupSettings,
+    Repository,
+    sftp_destination,
+)
+from manor.host.kernel.files import write_whole
 from manor.model.cron import schedule_problem
-from manor.provision.credentials import require_current_release
-from manor.provision.joining import in_parallel
-from manor.provision.packages import install_restic
-from manor.provision.remote import Remote
-from manor.provision.ssh_nodes import SshNodes
-from manor.provision.survey import Survey, publish, survey_cluster
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes, call, upload_latest_writes
-from manor.volume_operations.coverage import describe_left_out, describe_missed, fetch_coverage
 
 _SUBJECT: Final = "backups"
 _WINDOW_MIN_S: Final = 3600.0

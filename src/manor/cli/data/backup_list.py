@@ -10,26 +10,26 @@ from itertools import groupby
 import msgspec
 from msgspec.structs import replace
 
-from manor.backup import history
-from manor.backup.choice.facts import is_selected
-from manor.backup.config import NOT_ENABLED
-from manor.backup.continuous import moments
-from manor.backup.history import THIS_CLUSTER, format_time, short_id
-from manor.backup.model import STORED, BackupSnapshot
-from manor.backup.protocol import ReadStatus, RemoveSnapshot
 from manor.cli.confirmation import confirm
 from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context
-from manor.client import changes
 from manor.config.errors import ManorError
+from manor.data.backup import history
+from manor.data.backup.choice.facts import is_selected
+from manor.data.backup.continuous import moments
+from manor.data.backup.history import THIS_CLUSTER, format_time, short_id
+from manor.data.backup.model import STORED, BackupSnapshot
+from manor.data.backup.protocol import ReadStatus, RemoveSnapshot
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.data.volume_operations.lookup import require_known
+from manor.data.volume_operations.release_times import fetch_periods
+from manor.deploy.client import changes
+from manor.host.backup_settings import NOT_ENABLED
 from manor.http.agent_clock import cluster_time
 from manor.model.backup_status import VolumeBackupStatus
-from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volume_operations.lookup import require_known
-from manor.volume_operations.release_times import fetch_periods
-from manor.volumes.node_copies import shared_name
-from manor.volumes.pin import VolumePin
-from manor.volumes.space import format_size
+from manor.model.volumes.node_copies import shared_name
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.space import format_size
 
 _HEADER = ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER", "SIZE", "PLACE", "DRILL", "NOTE")
 

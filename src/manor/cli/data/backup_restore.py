@@ -1,4 +1,4 @@
-"""`manor backup restore`: the arguments and output of `volume_operations/restore.py`."""
+"""`manor backup restore`: the arguments and output of `data/volume_operations/restore.py`."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ import re
 from datetime import date, datetime, time, timedelta
 from typing import Final
 
-from manor.backup.choice.facts import RestoreRequest
-from manor.backup.history import format_fraction, format_moment
-from manor.backup.model import END_OF_TIME_MS
 from manor.cli.confirmation import report_hazards
 from manor.cli.data.fencing import confirm_and_fence
-from manor.client.snapshot import ClusterSnapshot
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.deployment.plan.requests import describe_restore
-from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volume_operations.fencing import lifting_fences_on_failure
-from manor.volume_operations.release_times import fetch_periods, moment_before
-from manor.volume_operations.restore import Restore
-from manor.volumes.node_copies import shared_name
+from manor.data.backup.choice.facts import RestoreRequest
+from manor.data.backup.history import format_fraction, format_moment
+from manor.data.backup.model import END_OF_TIME_MS
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.data.volume_operations.fencing import lifting_fences_on_failure
+from manor.data.volume_operations.release_times import fetch_periods, moment_before
+from manor.data.volume_operations.restore import Restore
+from manor.deploy.client.snapshot import ClusterSnapshot
+from manor.deploy.deployment.plan.requests import describe_restore
+from manor.model.volumes.node_copies import shared_name
 
 _DAY: Final = "(?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}|[0-9]{8})"
 _FRACTION: Final = "(?P<fraction>[.,][0-9]{1,9})?"

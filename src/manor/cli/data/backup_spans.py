@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 
-from manor.backup.continuous.moments import Span
-from manor.backup.history import format_time
-from manor.client.tables import span_ms
+from manor.data.backup.continuous.moments import Span
+from manor.data.backup.history import format_time
+from manor.data.volume_operations.release_times import has_predecessor
+from manor.deploy.client.tables import span_ms
 from manor.model.backup_status import Continuity, VolumeBackupStatus
 from manor.model.views.events import Period
-from manor.volume_operations.release_times import has_predecessor
 
 _RELEASES_NAMED = 10
 

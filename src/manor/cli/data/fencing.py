@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from manor.cli.confirmation import confirm
-from manor.client import changes
-from manor.client.wait import Done
-from manor.findings import Finding, report_findings
+from manor.config.findings import Finding, report_findings
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.evidence import Contact, gather_evidence
+from manor.data.volume_operations.fencing import plan_fences, try_fence
+from manor.data.volume_operations.lookup import fetch_inventory
+from manor.data.volume_operations.premise_checks import check_copies_lost
+from manor.deploy.client import changes
+from manor.deploy.client.wait import Done
 from manor.model.views.volumes import Inventory
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.evidence import Contact, gather_evidence
-from manor.volume_operations.fencing import plan_fences, try_fence
-from manor.volume_operations.lookup import fetch_inventory
-from manor.volume_operations.premise_checks import check_copies_lost
 
 
 def confirm_and_fence(

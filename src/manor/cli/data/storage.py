@@ -7,25 +7,29 @@ from typing import Final
 
 import msgspec
 
-from manor.ceph.protocol import Request
 from manor.cli.confirmation import confirm
 from manor.cli.data import storage_enable
 from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
-from manor.client import changes
-from manor.client.conditions.nodes import reports_arrived
-from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot
-from manor.client.tables import print_json
 from manor.config.errors import ManorError
-from manor.deployment.execute.replicated_volumes import fetch_storage, wait_for_attachment_error, wait_until_unlisted
+from manor.data.volume_operations.access import VolumeAccess
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.nodes import reports_arrived
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import ClusterSnapshot
+from manor.deploy.client.tables import print_json
+from manor.deploy.deployment.execute.replicated_volumes import (
+    fetch_storage,
+    wait_for_attachment_error,
+    wait_until_unlisted,
+)
+from manor.deploy.provision.storage_nodes import open_storage_nodes
+from manor.deploy.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
+from manor.host.ceph.protocol import Request
 from manor.http.client import Client
 from manor.model.cluster_actions import AbandonReplicatedVolume
 from manor.model.views.storage import ReplicatedVolume, StorageOverview
-from manor.provision.storage_nodes import open_storage_nodes
-from manor.provision.storage_plan import current_config, obsolete_nodes, without_obsolete
-from manor.volume_operations.access import VolumeAccess
-from manor.volumes.replication import PoolHealth, format_capacity
+from manor.model.volumes.replication import PoolHealth, format_capacity
 
 _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage enable --help`"
 

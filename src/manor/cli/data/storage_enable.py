@@ -11,25 +11,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.ceph.config import MONITOR_PORT, Disk, StorageConfig, is_aes_key
-from manor.ceph.health import usable_bytes
-from manor.ceph.protocol import NodeFacts, Request
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context, Parser
-from manor.client.conditions.storage import (
+from manor.config.errors import ManorError
+from manor.config.findings import warn
+from manor.deploy.client.conditions.storage import (
     storage_reported,
 )
-from manor.client.connection import Connection
-from manor.compose.parser.short_syntax import parse_bytes
-from manor.config.errors import ManorError
-from manor.delivery.progress import end_rows
-from manor.deployment.execute.replicated_volumes import fetch_storage
-from manor.findings import warn
-from manor.provision import storage_plan
-from manor.provision.joining import in_parallel
-from manor.provision.storage_nodes import StorageNodes, open_storage_nodes
-from manor.provision.storage_plan import DISK_MIN, StoragePlan, Wishes
-from manor.volumes.replication import format_capacity
+from manor.deploy.client.connection import Connection
+from manor.deploy.compose.parser.short_syntax import parse_bytes
+from manor.deploy.deployment.execute.replicated_volumes import fetch_storage
+from manor.deploy.provision import storage_plan
+from manor.deploy.provision.joining import in_parallel
+from manor.deploy.provision.storage_nodes import StorageNodes, open_storage_nodes
+from manor.deploy.provision.storage_plan import DISK_MIN, StoragePlan, Wishes
+from manor.host.ceph.config import MONITOR_PORT, Disk, StorageConfig, is_aes_key
+from manor.host.ceph.health import usable_bytes
+from manor.host.ceph.protocol import NodeFacts, Request
+from manor.images.progress import end_rows
+from manor.model.volumes.replication import format_capacity
 
 _REPORTED_WITHIN_S: Final = 120.0
 _REFUSAL: Final = "nothing was changed; accept this plan with --yes"

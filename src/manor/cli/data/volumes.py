@@ -1,4 +1,4 @@
-"""`manor volumes`: the arguments and output of `manor.volume_operations`."""
+"""`manor volumes`: the arguments and output of `manor.data.volume_operations`."""
 
 from __future__ import annotations
 
@@ -16,19 +16,13 @@ from manor.cli.data.fencing import confirm_and_fence
 from manor.cli.data.removal_options import add_last_backup_option
 from manor.cli.listing import print_rows, warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
-from manor.client.tables import ago
 from manor.config.errors import ManorError, NotFound
-from manor.findings import report_findings, warn
-from manor.kernel.threads import preload_msgspec_types
-from manor.model.cluster_actions import PromoteVolume
-from manor.model.views.migrations import migration_hazards, migration_warnings
-from manor.model.views.volumes import Inventory, VolumeInfo
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.evidence import gather_evidence
-from manor.volume_operations.fencing import lifting_fences_on_failure
-from manor.volume_operations.load import LoadRequest, prepare_load, run_load
-from manor.volume_operations.lookup import (
+from manor.config.findings import report_findings, warn
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.evidence import gather_evidence
+from manor.data.volume_operations.fencing import lifting_fences_on_failure
+from manor.data.volume_operations.load import LoadRequest, prepare_load, run_load
+from manor.data.volume_operations.lookup import (
     fetch_inventory,
     find_volume,
     last_operations,
@@ -37,9 +31,9 @@ from manor.volume_operations.lookup import (
     require_known,
     require_report,
 )
-from manor.volume_operations.move import MoveRequest, move_volume
-from manor.volume_operations.premise_checks import check_copy_exists
-from manor.volume_operations.remove import (
+from manor.data.volume_operations.move import MoveRequest, move_volume
+from manor.data.volume_operations.premise_checks import check_copy_exists
+from manor.data.volume_operations.remove import (
     RemoveRequest,
     VolumeRemoval,
     check_removal,
@@ -48,12 +42,18 @@ from manor.volume_operations.remove import (
     require_unused,
     run_removals,
 )
-from manor.volume_operations.save import SaveRequest, save_volume
-from manor.volume_operations.submission import describe, has_succeeded
-from manor.volume_operations.verify import verify_operation, verify_volume
-from manor.volumes.attached import default_local_path
-from manor.volumes.operation import Operation, Phase
-from manor.volumes.space import format_size
+from manor.data.volume_operations.save import SaveRequest, save_volume
+from manor.data.volume_operations.submission import describe, has_succeeded
+from manor.data.volume_operations.verify import verify_operation, verify_volume
+from manor.deploy.client import changes
+from manor.deploy.client.tables import ago
+from manor.host.kernel.threads import preload_msgspec_types
+from manor.host.volumes.attached import default_local_path
+from manor.model.cluster_actions import PromoteVolume
+from manor.model.views.migrations import migration_hazards, migration_warnings
+from manor.model.views.volumes import Inventory, VolumeInfo
+from manor.model.volumes.operation import Operation, Phase
+from manor.model.volumes.space import format_size
 
 
 class Volumes:

@@ -11,10 +11,10 @@ import yaml
 from msgspec.structs import replace
 
 from manor.cli.runner import Command, Context, Parser
-from manor.compose.parser.config_json import format_config
-from manor.compose.parser.loader import load_project
-from manor.compose.parser.model import Diagnostics, Project
-from manor.findings import print_line
+from manor.config.findings import print_line
+from manor.deploy.compose.parser.config_json import format_config
+from manor.deploy.compose.parser.loader import load_project
+from manor.deploy.compose.parser.model import Diagnostics, Project
 
 
 def _arguments(parser: Parser) -> None:
@@ -29,10 +29,10 @@ def _arguments(parser: Parser) -> None:
 
 
 def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
-    from manor.compose import ports
-    from manor.compose.access_labels import check_access_labels
-    from manor.compose.service import Service, Target
-    from manor.compose.traefik.translation import translate_traefik
+    from manor.deploy.compose import ports
+    from manor.deploy.compose.access_labels import check_access_labels
+    from manor.deploy.compose.service import Service, Target
+    from manor.deploy.compose.traefik.translation import translate_traefik
     from manor.model.ingress.routes import long_route, parse_domain
 
     project = translate_traefik(project, Target(), diagnostics)
@@ -54,10 +54,10 @@ def _list_routes(project: Project, diagnostics: Diagnostics) -> list[str]:
 
 
 def _check(project: Project, diagnostics: Diagnostics) -> None:
-    from manor.compose.images import project_root
-    from manor.deployment.assemble.compilation import ComposeSource, check_offline
-    from manor.deployment.findings import Review
-    from manor.deployment.options import DeployOptions
+    from manor.deploy.compose.images import project_root
+    from manor.deploy.deployment.assemble.compilation import ComposeSource, check_offline
+    from manor.deploy.deployment.findings import Review
+    from manor.deploy.deployment.options import DeployOptions
 
     check_offline(ComposeSource(DeployOptions(), project, diagnostics, project_root(project)), Review(print_line))
 
@@ -66,7 +66,7 @@ def _run(context: Context) -> None:
     options = context.options
     diagnostics = Diagnostics()
     if options.schema:
-        from manor.compose.extension import compose_schema
+        from manor.deploy.compose.extension import compose_schema
 
         _write(json.dumps(compose_schema(), indent=2), options.output)
         return

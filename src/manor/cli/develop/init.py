@@ -6,10 +6,10 @@ import os
 from pathlib import Path
 
 from manor.cli.runner import Command, Context, Parser
-from manor.compose.parser.loader import FILE_NAMES
-from manor.compose.scaffold import generate
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
+from manor.deploy.compose.parser.loader import FILE_NAMES
+from manor.deploy.compose.scaffold import generate
+from manor.host.kernel.files import write_whole
 
 
 def _arguments(parser: Parser) -> None:

@@ -8,10 +8,10 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator
 
 from manor.cli.runner import Context, Parser
-from manor.compose.local.background import POLL_S, BackgroundRun, LocalService, follow_file
 from manor.config.errors import ManorError
-from manor.delivery.errors import BadUsage
-from manor.provision.clusters import NoCluster
+from manor.deploy.compose.local.background import POLL_S, BackgroundRun, LocalService, follow_file
+from manor.deploy.provision.clusters import NoCluster
+from manor.model.delivery_errors import BadUsage
 
 
 def add_local_option(parser: Parser) -> None:

@@ -10,11 +10,11 @@ from pathlib import Path
 
 from manor.cli.habits import PULL_POLICIES
 from manor.cli.runner import Command, Context, Parser
-from manor.compose.local.background import BackgroundRun
-from manor.compose.local.project import remove_volumes, run_project
-from manor.compose.parser.loader import load_project
-from manor.compose.parser.model import Diagnostics
 from manor.config.errors import ConfigError, ManorError
+from manor.deploy.compose.local.background import BackgroundRun
+from manor.deploy.compose.local.project import remove_volumes, run_project
+from manor.deploy.compose.parser.loader import load_project
+from manor.deploy.compose.parser.model import Diagnostics
 from manor.vagga.builder_choice import LOCAL_BUILDERS, add_builder_option, requested_builder
 from manor.vagga.errors import Terminated, describe_os_error
 from manor.vagga.redaction import redact_urls

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from manor.cli.doctor.machine import CHECKS, client
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.findings import Finding, print_findings
+from manor.config.findings import Finding, print_findings
 
 
 def _arguments(parser: Parser) -> None:
@@ -31,7 +31,7 @@ def _run(context: Context) -> None:
 
 
 def _mention_clusters(context: Context) -> None:
-    from manor.provision.clusters import kept
+    from manor.deploy.provision.clusters import kept
 
     try:
         commands = [f"`manor doctor --cluster {name}`" for name in kept()]
@@ -48,7 +48,7 @@ def _findings(arguments: argparse.Namespace) -> Iterator[Finding]:
         return
     from manor.cli.doctor.cluster import check_cluster
     from manor.cli.project import choose_cluster
-    from manor.provision.clusters import DEFAULT, Cluster
+    from manor.deploy.provision.clusters import DEFAULT, Cluster
 
     if arguments.hosts:
         cluster = Cluster.open(arguments.cluster or DEFAULT, create=True)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.findings import Finding, Severity
-from manor.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
-from manor.provision.clusters import Cluster
-from manor.provision.preflight import Facts
-from manor.provision.remote import Remote
-from manor.provision.wireguard import ssh_destination
+from manor.config.findings import Finding, Severity
+from manor.deploy.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.preflight import Facts
+from manor.deploy.provision.remote import Remote
+from manor.deploy.provision.wireguard import ssh_destination
 
 
 def check_encryption(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:

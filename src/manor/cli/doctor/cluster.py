@@ -15,12 +15,12 @@ from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
 from manor.config.errors import ManorError
-from manor.findings import Finding, Severity
-from manor.provision.clusters import Cluster
-from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
-from manor.provision.remote import Remote
-from manor.shell import shell_script
+from manor.config.findings import Finding, Severity
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.fault_tolerance import fault_tolerance
+from manor.deploy.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
+from manor.deploy.provision.remote import Remote
+from manor.host.shell import shell_script
 
 
 def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

@@ -11,9 +11,9 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from manor.findings import Finding, Severity
+from manor.config.findings import Finding, Severity
+from manor.host.lithos_files.service_map_file import read_service_map
 from manor.lithos import process_config as lithos
-from manor.lithos.formats.service_map_file import read_service_map
 from manor.lithos.network.forward_rules import iptables_obstacles, list_tables, nftables_obstacles
 from manor.lithos.network.links import is_forwarding
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED, find_peer_faults

@@ -12,10 +12,10 @@ from typing import Final
 from manor.cli.doctor.firewall import firewall
 from manor.cli.doctor.resource_limits import check_cgroups
 from manor.cli.doctor.self_test import check_this_node
-from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem
-from manor.findings import Finding, Severity
-from manor.kernel.process import kernel_version
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
+from manor.config.findings import Finding, Severity
+from manor.host.container.requirements import KERNEL_LEAST, bubblewrap_problem
+from manor.host.kernel.process import kernel_version
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG
 
 KERNEL_FOR_WRITABLE_ROOT: Final = (5, 19)  # overlayfs on id-mapped layers
 
@@ -32,7 +32,7 @@ def kernel() -> Iterator[Finding]:
 
 
 def launcher() -> Iterator[Finding]:
-    from manor.container.launch import BWRAP, INIT
+    from manor.host.container.launch import BWRAP, INIT
 
     yield _check_bubblewrap(BWRAP)
     if os.access(INIT, os.X_OK):
@@ -110,8 +110,8 @@ def machine_id() -> Iterator[Finding]:
 
 
 def cluster_key() -> Iterator[Finding]:
-    from manor.trust.errors import KeyFileError
-    from manor.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
+    from manor.http.trust.errors import KeyFileError
+    from manor.http.trust.keys import CLUSTER_KEY_FILE, ClusterKeys
 
     if not CLUSTER_KEY_FILE.exists():
         if DEFAULT_MASTER_CONFIG.exists():

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.client.problems import fetch_problems, format_remedy
 from manor.config.errors import ManorError, visible
-from manor.findings import Finding, Severity
+from manor.config.findings import Finding, Severity
+from manor.deploy.client.problems import fetch_problems, format_remedy
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.remote import Remote
 from manor.http.client import NoConnection
-from manor.provision.clusters import Cluster
-from manor.provision.remote import Remote
 
 
 def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

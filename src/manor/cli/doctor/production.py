@@ -7,18 +7,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from manor.backup.protocol import ReadStatus, Response
 from manor.config.errors import ManorError
-from manor.findings import Finding, Severity
+from manor.config.findings import Finding, Severity
+from manor.config.ports import CANTAL_PORT
+from manor.data.backup.protocol import ReadStatus, Response
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.backup_nodes import BackupNodes
+from manor.data.volume_operations.coverage import describe_missed, fetch_coverage
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.receivers import list_receivers
+from manor.deploy.provision.remote import Remote
 from manor.model.views.protection import ProtectionLevel
 from manor.model.views.volumes import VolumeInfo
-from manor.ports import CANTAL_PORT
-from manor.provision.clusters import Cluster
-from manor.provision.receivers import list_receivers
-from manor.provision.remote import Remote
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.backup_nodes import BackupNodes
-from manor.volume_operations.coverage import describe_missed, fetch_coverage
 
 
 def check_production(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.findings import Finding, Severity
-from manor.kernel import cgroups
+from manor.config.findings import Finding, Severity
+from manor.host.kernel import cgroups
 
 CONTROLLERS: Final = ("cpu", "memory", "pids")
 MASTER_CONFIG: Final = Path("/etc/lithos/master.yaml")

@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import visible
-from manor.findings import Finding, Severity
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
-from manor.lithos.formats.service_map_file import read_service_map
+from manor.config.findings import Finding, Severity
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.proof import run_group, run_self_test
+from manor.deploy.provision.remote import Remote, connection_errors
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG
+from manor.host.lithos_files.service_map_file import read_service_map
+from manor.http.trust.keys import CLUSTER_KEY_FILE
 from manor.lithos.process_config import ConfigError, read_master
 from manor.lithos.self_test import protocol
-from manor.provision.clusters import Cluster
-from manor.provision.proof import run_group, run_self_test
-from manor.provision.remote import Remote, connection_errors
-from manor.trust.keys import CLUSTER_KEY_FILE
 
 # It is no option, because `manor doctor` examines nodes of any release.
 SKIP_VARIABLE: Final = "MANOR_DOCTOR_SKIP_SELF_TEST"

@@ -11,11 +11,11 @@ import msgspec
 
 from manor.cli.runner import FAILED, Command, Context, Parser
 from manor.config.errors import ManorError
-from manor.delivery.errors import BadUsage
+from manor.config.ports import CANTAL_PORT
+from manor.deploy.provision.receivers import ClusterReceivers, list_receivers, send_test
+from manor.deploy.provision.record import AlertReceiver
 from manor.http.client import Client
-from manor.ports import CANTAL_PORT
-from manor.provision.receivers import ClusterReceivers, list_receivers, send_test
-from manor.provision.record import AlertReceiver
+from manor.model.delivery_errors import BadUsage
 
 IN_FILE: Final = "(alerts.yaml)"
 NO_RECEIVERS: Final = "nobody receives alerts; run `manor alerts add URL`"

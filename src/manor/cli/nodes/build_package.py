@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
-from manor.packaging.deb import BUILT, apparmor_profile, build_package
-from manor.packaging.targets import MACHINES, SYSTEMS, Target, local_target
+from manor.deploy.packaging.deb import BUILT, apparmor_profile, build_package
+from manor.deploy.packaging.targets import MACHINES, SYSTEMS, Target, local_target
 
 _PYTHONS: Final = {system.replace(" ", "-"): python for system, python in SYSTEMS.items()}
 

@@ -6,20 +6,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-from manor.client.conditions.nodes import DRAINED_WITHIN_S, drains_within_s
-from manor.client.conditions.reports import require_reports
-from manor.client.conditions.services import SETTLED_STATES, is_stuck
-from manor.client.connection import Connection
-from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.timeouts import REPORT_ARRIVES_WITHIN_S
-from manor.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
-from manor.deployment.nodes.drain import Resident, residents
+from manor.deploy.client.conditions.nodes import DRAINED_WITHIN_S, drains_within_s
+from manor.deploy.client.conditions.reports import require_reports
+from manor.deploy.client.conditions.services import SETTLED_STATES, is_stuck
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.client.timeouts import REPORT_ARRIVES_WITHIN_S
+from manor.deploy.client.wait import Done, Failed, Outcome, Say, Waiting, to_stderr
+from manor.deploy.deployment.nodes.drain import Resident, residents
+from manor.deploy.provision.errors import SetupFailed
 from manor.http.client import Client
 from manor.model.role_state import STABLE_MS
 from manor.model.views.services import ServiceStatus
 from manor.model.views.storage import describe_storage
 from manor.model.views.volumes import users_of
-from manor.provision.errors import SetupFailed
 
 _OBSTACLE_LASTS_S: Final = 15.0  # before it counts, because the move of another service may end it
 _SEE_STATUS: Final = "see `manor status`"

@@ -9,17 +9,17 @@ from msgspec import Struct, to_builtins
 from manor.cli.nodes.drain import rebalancing_notice, wait_for_moves
 from manor.cli.nodes.removal import NodeRemoval, change_node, find_host, require_host
 from manor.cli.runner import Command, Context, Parser
-from manor.client.conditions.nodes import drains_within_s
-from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.execute.silent_nodes import describe_silence
-from manor.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
-from manor.findings import warn
+from manor.config.findings import warn
+from manor.deploy.client.conditions.nodes import drains_within_s
+from manor.deploy.client.killed_servers import warning_of_kills
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.execute.silent_nodes import describe_silence
+from manor.deploy.deployment.nodes.drain import Tie, describe_residents, host_writers, runs_on
+from manor.deploy.provision.forgetting import read_view
+from manor.deploy.provision.members import refresh_members
 from manor.model.cluster_actions import ActivateNode, DrainNode
 from manor.model.responses import Status
-from manor.provision.forgetting import read_view
-from manor.provision.members import refresh_members
 
 
 class NodeRow(Struct, frozen=True, kw_only=True):

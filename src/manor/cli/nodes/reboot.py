@@ -15,29 +15,29 @@ from typing import Final
 from manor.cli.confirmation import confirm
 from manor.cli.nodes.drain import awaited_mode, rebalancing_notice, wait_for_moves, wait_for_view
 from manor.cli.nodes.removal import change_node
-from manor.client import changes
-from manor.client.connection import Connection
-from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.timeouts import SSH_RESPONDS_WITHIN_S
-from manor.client.wait import Done, Failed, Outcome, Say, Waiting, poll
 from manor.config.errors import ManorError
-from manor.delivery.progress import Display
-from manor.deployment.nodes import reboot_plan
-from manor.deployment.nodes.drain import describe_residents, residents
-from manor.findings import warn
+from manor.config.findings import warn
+from manor.deploy.client import changes
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.killed_servers import warning_of_kills
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.client.timeouts import SSH_RESPONDS_WITHIN_S
+from manor.deploy.client.wait import Done, Failed, Outcome, Say, Waiting, poll
+from manor.deploy.deployment.nodes import reboot_plan
+from manor.deploy.deployment.nodes.drain import describe_residents, residents
+from manor.deploy.provision.clusters import Cluster, Host
+from manor.deploy.provision.errors import SetupFailed
+from manor.deploy.provision.joining import wait_until
+from manor.deploy.provision.proof import prove_nodes
+from manor.deploy.provision.remote import THIS_MACHINE, RemoteFailed
+from manor.deploy.provision.storage_nodes import observe_pool, stores_copy
+from manor.host.shell import shell_script
 from manor.http.client import Client, ClientError
+from manor.images.progress import Display
 from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
 from manor.model.responses import NodeInfo
 from manor.model.views.storage import describe_storage
-from manor.provision.clusters import Cluster, Host
-from manor.provision.errors import SetupFailed
-from manor.provision.joining import wait_until
-from manor.provision.proof import prove_nodes
-from manor.provision.remote import THIS_MACHINE, RemoteFailed
-from manor.provision.storage_nodes import observe_pool, stores_copy
-from manor.shell import shell_script
-from manor.volumes.replication import PoolHealth
+from manor.model.volumes.replication import PoolHealth
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 

@@ -18,23 +18,26 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.nodes.drain import wait_for_moves
-from manor.client import changes
-from manor.client.conditions.nodes import DRAINED_WITHIN_S, node_drained, node_left
-from manor.client.connection import Connection, require_applied
-from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterSnapshot
-from manor.client.wait import Done, Outcome, Waiting, poll, to_stderr
 from manor.config.errors import ManorError
-from manor.delivery.progress import Display
-from manor.deployment.nodes.drain import runs_on
-from manor.findings import Finding, Severity, report_findings, warn
-from manor.http.client import Client, ClientError
-from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
-from manor.provision import wireguard
-from manor.provision.clusters import Cluster, Host
-from manor.provision.errors import SetupFailed
-from manor.provision.fault_tolerance import fault_tolerance
-from manor.provision.forgetting import (
+from manor.config.findings import Finding, Severity, report_findings, warn
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.evidence import Contact, gather_evidence, leader_of, probe
+from manor.data.volume_operations.fencing import lifting_fences_on_failure, try_fence
+from manor.data.volume_operations.move import MoveRequest, move_volume
+from manor.data.volume_operations.premise_checks import check_nodes_gone, check_nothing_left, local_volumes
+from manor.data.volume_operations.verify import verify_operation
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.nodes import DRAINED_WITHIN_S, node_drained, node_left
+from manor.deploy.client.connection import Connection, require_applied
+from manor.deploy.client.killed_servers import warning_of_kills
+from manor.deploy.client.snapshot import ClusterSnapshot
+from manor.deploy.client.wait import Done, Outcome, Waiting, poll, to_stderr
+from manor.deploy.deployment.nodes.drain import runs_on
+from manor.deploy.provision import wireguard
+from manor.deploy.provision.clusters import Cluster, Host
+from manor.deploy.provision.errors import SetupFailed
+from manor.deploy.provision.fault_tolerance import fault_tolerance
+from manor.deploy.provision.forgetting import (
     FORGOTTEN_WITHIN_S,
     forget_in_gossip,
     forget_nodes,
@@ -42,17 +45,14 @@ from manor.provision.forgetting import (
     note_departure,
     read_view,
 )
-from manor.provision.joining import FAILURE_DETECTED_WITHIN_S
-from manor.provision.members import record_removal
-from manor.provision.removal_plan import ClusterView
-from manor.provision.storage_nodes import stores_copy
-from manor.shell import shell_script
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.evidence import Contact, gather_evidence, leader_of, probe
-from manor.volume_operations.fencing import lifting_fences_on_failure, try_fence
-from manor.volume_operations.move import MoveRequest, move_volume
-from manor.volume_operations.premise_checks import check_nodes_gone, check_nothing_left, local_volumes
-from manor.volume_operations.verify import verify_operation
+from manor.deploy.provision.joining import FAILURE_DETECTED_WITHIN_S
+from manor.deploy.provision.members import record_removal
+from manor.deploy.provision.removal_plan import ClusterView
+from manor.deploy.provision.storage_nodes import stores_copy
+from manor.host.shell import shell_script
+from manor.http.client import Client, ClientError
+from manor.images.progress import Display
+from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"
 WIPE: Final = shell_script("wipe")

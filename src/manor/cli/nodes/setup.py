@@ -7,11 +7,11 @@ import dataclasses
 from pathlib import Path
 
 from manor.cli.runner import Command, Context, Parser
+from manor.deploy.provision import wireguard
+from manor.deploy.provision.clusters import DEFAULT, Cluster
+from manor.deploy.provision.planning import SetupOptions
+from manor.deploy.provision.setup import setup
 from manor.model.ingress.proxies import TrustedProxies, parse_proxies
-from manor.provision import wireguard
-from manor.provision.clusters import DEFAULT, Cluster
-from manor.provision.planning import SetupOptions
-from manor.provision.setup import setup
 
 
 def _proxies(text: str) -> TrustedProxies:

@@ -7,21 +7,21 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from manor.cli.confirmation import confirm
-from manor.client import changes
-from manor.client.wait import Waiting, announce_if_slow, to_stderr
 from manor.config.errors import ManorError, visible
-from manor.findings import report_findings
+from manor.config.findings import report_findings
+from manor.data.volume_operations.evidence import ClusterKnowledge, ask_cluster, gather_evidence
+from manor.data.volume_operations.fencing import FENCE
+from manor.data.volume_operations.start_plan import StartPlan, plan_start
+from manor.deploy.client import changes
+from manor.deploy.client.wait import Waiting, announce_if_slow, to_stderr
+from manor.deploy.provision.calls import Call
+from manor.deploy.provision.clusters import Cluster
+from manor.deploy.provision.remote import Remote
+from manor.host.lithos_files.boot_override import BootOverride
+from manor.host.lithos_files.state import InstanceStatus
+from manor.host.volumes.fence import FenceRequest
 from manor.lithos.commands.boot_override import Overridden, has_started
-from manor.lithos.formats.boot_override import BootOverride
-from manor.lithos.formats.state import InstanceStatus
 from manor.model.names import name_instance
-from manor.provision.calls import Call
-from manor.provision.clusters import Cluster
-from manor.provision.remote import Remote
-from manor.volume_operations.evidence import ClusterKnowledge, ask_cluster, gather_evidence
-from manor.volume_operations.fencing import FENCE
-from manor.volume_operations.start_plan import StartPlan, plan_start
-from manor.volumes.fence import FenceRequest
 
 _OVERRIDE: Final[Call[BootOverride, Overridden]] = Call(name="override-boot-hold", response=Overridden)
 

@@ -15,18 +15,18 @@ from typing import Any, Final
 import msgspec
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client.clocks import compare_with_this_computer
-from manor.client.conditions.rollout_status import describe_step
-from manor.client.problems import fetch_problems, format_remedy, group_problems
-from manor.client.tables import plain
-from manor.client.usage import fetch_usage
-from manor.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
 from manor.config.errors import ManorError, visible
+from manor.deploy.client.clocks import compare_with_this_computer
+from manor.deploy.client.conditions.rollout_status import describe_step
+from manor.deploy.client.problems import fetch_problems, format_remedy, group_problems
+from manor.deploy.client.tables import plain
+from manor.deploy.client.usage import fetch_usage
+from manor.deploy.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
+from manor.deploy.provision.clusters import Cluster, Host
 from manor.http.client import Client, ClientError, Refused
 from manor.model.health import usage
 from manor.model.responses import Kind, NodeInfo, Phase, Problem, RoleInfo, Status, Update
 from manor.model.views.backup_notices import backup_notices
-from manor.provision.clusters import Cluster, Host
 
 REFRESH_S: Final = 2.0
 QUERIES: Final = {"load": "node_load1", "memory": usage.QUERIES["memory"]}

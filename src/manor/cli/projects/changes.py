@@ -1,17 +1,17 @@
-"""The options of the commands that change a project, and their call of `deployment/change.py`."""
+"""The options of the commands that change a project, and their call of `deploy/deployment/change.py`."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from manor.cli.runner import Context, Parser
-from manor.client.connection import Connection
-from manor.delivery.progress import LinesDisplay
-from manor.deployment.options import ChangeOptions
-from manor.deployment.session import Session
+from manor.deploy.client.connection import Connection
+from manor.deploy.deployment.options import ChangeOptions
+from manor.deploy.deployment.session import Session
+from manor.images.progress import LinesDisplay
 
 if TYPE_CHECKING:
-    from manor.deployment.plan.requests import Change
+    from manor.deploy.deployment.plan.requests import Change
 
 
 def add_dry_run(parser: Parser) -> None:
@@ -41,7 +41,10 @@ def open_session(context: Context) -> Session:
 
 def apply_change(context: Context, change: Change) -> None:
     """Plan, confirm, execute and verify a change that keeps the release."""
-    from manor.deployment.change import accept_changes, carry_out  # `manor deploy` connects before it imports them
+    from manor.deploy.deployment.change import (  # `manor deploy` connects before it imports them
+        accept_changes,
+        carry_out,
+    )
 
     session = open_session(context)
     options = ChangeOptions.of(context.options)

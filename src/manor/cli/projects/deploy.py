@@ -1,6 +1,6 @@
 """`manor deploy`: build, deliver and roll out a project's roles, or roll them back.
 
-This module selects the project and the cluster. `deployment/deploy.py` has the steps.
+This module selects the project and the cluster. `deploy/deployment/deploy.py` has the steps.
 They are imported while the connection opens, because both take most of a small deployment's time.
 """
 
@@ -18,21 +18,21 @@ from manor.cli.habits import PULL_POLICIES
 from manor.cli.project import NoProject, choose_cluster, find_project, wanted_roles
 from manor.cli.projects.changes import add_allow_empty, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
-from manor.client.connection import Connection
 from manor.config.errors import ManorError
-from manor.delivery.progress import Display, QuietDisplay
-from manor.deployment.manifest import FILE
-from manor.deployment.options import DeployOptions
-from manor.deployment.read_ahead import read_cluster_ahead
-from manor.deployment.session import Session
-from manor.kernel.threads import call_in_background
-from manor.provision.clusters import DEFAULT
+from manor.deploy.client.connection import Connection
+from manor.deploy.deployment.manifest import FILE
+from manor.deploy.deployment.options import DeployOptions
+from manor.deploy.deployment.read_ahead import read_cluster_ahead
+from manor.deploy.deployment.session import Session
+from manor.deploy.provision.clusters import DEFAULT
+from manor.host.kernel.threads import call_in_background
+from manor.images.progress import Display, QuietDisplay
 from manor.vagga.builder_choice import add_builder_option
 
 if TYPE_CHECKING:
-    from manor.deployment.assemble.compilation import ComposeSource
-    from manor.deployment.assemble.compose_project import ComposeProject
-    from manor.deployment.deploy import Deployable
+    from manor.deploy.deployment.assemble.compilation import ComposeSource
+    from manor.deploy.deployment.assemble.compose_project import ComposeProject
+    from manor.deploy.deployment.deploy import Deployable
 
 
 def _arguments(parser: Parser) -> None:
@@ -79,11 +79,11 @@ def deploy(options: DeployOptions, display: Display) -> int:
     connect = partial(_connect, cluster_name, display)
     await_session = connect if options.show else call_in_background(connect)
     if manifest is None or not manifest[1].roles or options.file:
-        from manor.deployment.assemble.compose_project import ComposeProject
+        from manor.deploy.deployment.assemble.compose_project import ComposeProject
 
         run_compose(ComposeProject(select_compose(options)), cluster_name, display, await_session)
         return 0
-    from manor.deployment.assemble.native_project import NativeRoles
+    from manor.deploy.deployment.assemble.native_project import NativeRoles
 
     directory, project = manifest
     if options.show or options.project_name or options.profile or options.env_file or options.remove_orphans:
@@ -95,8 +95,8 @@ def deploy(options: DeployOptions, display: Display) -> int:
 
 def select_compose(options: DeployOptions) -> ComposeSource:
     """Load the Compose project that the options name. Raises NoProject."""
-    from manor.compose.parser.loader import NoComposeFile
-    from manor.deployment.assemble.compilation import load_compose
+    from manor.deploy.compose.parser.loader import NoComposeFile
+    from manor.deploy.deployment.assemble.compilation import load_compose
 
     # Docker's `--pull POLICY` is parsed as a flag and a role.
     if options.pull and options.roles and options.roles[0] in PULL_POLICIES:
@@ -119,8 +119,8 @@ def run_compose(
     await_session: Callable[[], Session] | None = None,
 ) -> dict[str, str]:
     """Run the command on a Compose project, and return the new versions by role."""
-    from manor.deployment.assemble.compilation import compile_source, recall_facts, show_source
-    from manor.deployment.findings import Review
+    from manor.deploy.deployment.assemble.compilation import compile_source, recall_facts, show_source
+    from manor.deploy.deployment.findings import Review
 
     source = project.source
     if source.options.show:
@@ -144,8 +144,8 @@ def _connect(cluster_name: str | None, display: Display) -> Session:
 
 
 def _change(session: Session, project: Deployable[Any], options: DeployOptions) -> dict[str, str]:
-    from manor.deployment import deploy as pipeline
-    from manor.volume_operations.project_data import ProjectData
+    from manor.data.volume_operations.project_data import ProjectData
+    from manor.deploy.deployment import deploy as pipeline
 
     return pipeline.deploy(session, project, ProjectData(session, options), options)
 

@@ -11,31 +11,11 @@ from manor.cli.data.removal_options import add_last_backup_option
 from manor.cli.develop.local import add_local_option, local_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
-from manor.client.conditions.services import project_stopped, settles_within_s
-from manor.client.connection import Connection
-from manor.client.killed_servers import warning_of_kills
-from manor.client.snapshot import ClusterView
-from manor.client.timeouts import SETTLES_WITHIN_S
-from manor.client.wait import to_stderr
-from manor.compose.local.background import BackgroundRun
-from manor.compose.mounts import external_volumes
 from manor.config.errors import ManorError
-from manor.delivery.errors import BadUsage
-from manor.deployment.assemble.external_volumes import fetch_external_volumes
-from manor.deployment.execute.ingress_changes import wait_for_withdrawal
-from manor.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
-from manor.deployment.execute.updates import apply_action
-from manor.deployment.release import DeployFailed
-from manor.findings import report_findings, warn
-from manor.http.client import Client
-from manor.model.actions import Remove
-from manor.model.responses import RoleInfo
-from manor.model.schedule_parts import Schedule
-from manor.model.views.listings import describe_roles
-from manor.volume_operations.access import VolumeAccess
-from manor.volume_operations.lookup import fetch_inventory
-from manor.volume_operations.remove import (
+from manor.config.findings import report_findings, warn
+from manor.data.volume_operations.access import VolumeAccess
+from manor.data.volume_operations.lookup import fetch_inventory
+from manor.data.volume_operations.remove import (
     RemovalPlan,
     RemoveRequest,
     check_removal,
@@ -43,7 +23,27 @@ from manor.volume_operations.remove import (
     plan_removal,
     run_removals,
 )
-from manor.volumes.node_copies import shared_name
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.services import project_stopped, settles_within_s
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.killed_servers import warning_of_kills
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.client.timeouts import SETTLES_WITHIN_S
+from manor.deploy.client.wait import to_stderr
+from manor.deploy.compose.local.background import BackgroundRun
+from manor.deploy.compose.mounts import external_volumes
+from manor.deploy.deployment.assemble.external_volumes import fetch_external_volumes
+from manor.deploy.deployment.execute.ingress_changes import wait_for_withdrawal
+from manor.deploy.deployment.execute.silent_nodes import refuse_cut_off_nodes, warn_of_silent_nodes
+from manor.deploy.deployment.execute.updates import apply_action
+from manor.deploy.deployment.release import DeployFailed
+from manor.http.client import Client
+from manor.model.actions import Remove
+from manor.model.delivery_errors import BadUsage
+from manor.model.responses import RoleInfo
+from manor.model.schedule_parts import Schedule
+from manor.model.views.listings import describe_roles
+from manor.model.volumes.node_copies import shared_name
 
 
 def _down_arguments(parser: Parser) -> None:
@@ -111,7 +111,7 @@ def _down_locally(context: Context, run: BackgroundRun) -> None:
     run.stop()
     print(f"{project} is stopped on this machine" if was_running else f"{project} does not run in the background")
     if options.volumes:
-        from manor.compose.local.project import remove_project_volumes
+        from manor.deploy.compose.local.project import remove_project_volumes
 
         remove_project_volumes(project, keep=_external_volumes(context.project.local))
         print(f"the local volumes of {project} are deleted")

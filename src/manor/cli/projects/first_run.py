@@ -1,4 +1,4 @@
-"""Prepare a project that is not deployed for `manor run`; see `deployment/runs/setup_release.py`."""
+"""Prepare a project that is not deployed for `manor run`; see `deploy/deployment/runs/setup_release.py`."""
 
 from __future__ import annotations
 
@@ -6,20 +6,20 @@ import contextlib
 import sys
 
 from manor.cli.runner import Context
-from manor.client.connection import Connection
-from manor.client.snapshot import ClusterView
-from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
-from manor.delivery.progress import LinesDisplay, QuietDisplay
-from manor.deployment.assemble.compilation import load_compose
-from manor.deployment.deploy import deploy
-from manor.deployment.options import DeployOptions
-from manor.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
-from manor.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
-from manor.deployment.runs.setup_release import started_services, wait_for_jobs
-from manor.deployment.session import Session
+from manor.data.volume_operations.project_data import ProjectData
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.compose.parser.model import Project
+from manor.deploy.deployment.assemble.compilation import load_compose
+from manor.deploy.deployment.deploy import deploy
+from manor.deploy.deployment.options import DeployOptions
+from manor.deploy.deployment.runs.dependencies import dependency_graph, needed_services, start_stopped
+from manor.deploy.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
+from manor.deploy.deployment.runs.setup_release import started_services, wait_for_jobs
+from manor.deploy.deployment.session import Session
+from manor.images.progress import LinesDisplay, QuietDisplay
 from manor.model.views.services import manual_counts
-from manor.volume_operations.project_data import ProjectData
 
 
 def deploy_for_run(context: Context, view: ClusterView, local: Project, service: str) -> None:

@@ -9,24 +9,24 @@ from manor.cli.projects.changes import add_dry_run, open_session
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root, run_on_nodes
 from manor.cli.services.run_containers import select_runs, stop_runs, warn_of_other_runs
-from manor.client import changes
-from manor.client.conditions.services import ServicesSettled
-from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.wait import Outcome
 from manor.config.errors import ManorError
-from manor.deployment.change import accept_changes, verify_plans, warning_of_disruptions
-from manor.deployment.execute.executor import execute_plans
-from manor.deployment.execute.scaling import send_counts
-from manor.deployment.execute.verifier import wait_for_services
-from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.requests import Change
-from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import long_running
-from manor.deployment.state import read_state
-from manor.kernel.signal_numbers import LinuxSignal
+from manor.deploy.client import changes
+from manor.deploy.client.conditions.services import ServicesSettled
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.client.wait import Outcome
+from manor.deploy.deployment.change import accept_changes, verify_plans, warning_of_disruptions
+from manor.deploy.deployment.execute.executor import execute_plans
+from manor.deploy.deployment.execute.scaling import send_counts
+from manor.deploy.deployment.execute.verifier import wait_for_services
+from manor.deploy.deployment.options import ChangeOptions
+from manor.deploy.deployment.plan.requests import Change
+from manor.deploy.deployment.plan.steps import Wanted
+from manor.deploy.deployment.services import long_running
+from manor.deploy.deployment.state import read_state
+from manor.host.kernel.signal_numbers import LinuxSignal
+from manor.host.shell import shell_script
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceStatus
-from manor.shell import shell_script
 
 
 def _parse_signal(text: str) -> LinuxSignal:

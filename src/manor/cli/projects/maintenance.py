@@ -6,11 +6,11 @@ from pathlib import Path
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.execute.ingress_changes import wait_for_maintenance
-from manor.deployment.execute.updates import apply_action
-from manor.deployment.services import long_running
+from manor.deploy.client import changes
+from manor.deploy.deployment.execute.ingress_changes import wait_for_maintenance
+from manor.deploy.deployment.execute.updates import apply_action
+from manor.deploy.deployment.services import long_running
 from manor.model.actions import SetMaintenance
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 

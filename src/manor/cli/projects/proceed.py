@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from manor.cli.runner import Command, Context
-from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.execute.updates import apply_action
+from manor.deploy.client import changes
+from manor.deploy.deployment.execute.updates import apply_action
 from manor.model.actions import Proceed
 
 

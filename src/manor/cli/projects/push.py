@@ -1,4 +1,4 @@
-"""`manor push`: the command line for image uploads, which `manor.client.push` performs."""
+"""`manor push`: the command line for image uploads, which `manor.deploy.client.push` performs."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import Any, Final
 
 from manor.cli.project import choose_cluster
 from manor.cli.runner import Command, Context, Parser
-from manor.client.connection import Connection
-from manor.client.options import URL, read_token
-from manor.client.push import Options, push
 from manor.config.units import parse_duration, parse_size
-from manor.delivery.rsync import RsyncTransport
-from manor.delivery.source import find_source, shared_layers
-from manor.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_channel
-from manor.deployment.file_times import image_times
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.options import URL, read_token
+from manor.deploy.client.push import Options, push
+from manor.deploy.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_channel
+from manor.deploy.deployment.file_times import image_times
+from manor.deploy.provision.clusters import NoCluster
 from manor.http.client import Client
-from manor.provision.clusters import NoCluster
+from manor.images.rsync import RsyncTransport
+from manor.images.source import find_source, shared_layers
 
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""

@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
-from manor.client.conditions.verdict import fetch_releases
-from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError, shortened, visible
+from manor.deploy.client.conditions.verdict import fetch_releases
+from manor.deploy.client.snapshot import ClusterView
 from manor.model.verdict import Verdict
 from manor.model.views.releases import ReleaseInfo
 

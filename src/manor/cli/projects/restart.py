@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from manor.cli.projects.changes import add_dry_run, apply_change
 from manor.cli.runner import Command, Context, Parser
-from manor.client import changes
 from manor.config.errors import ManorError
-from manor.deployment.plan.requests import Change
-from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import long_running
-from manor.deployment.state import read_state
+from manor.deploy.client import changes
+from manor.deploy.deployment.plan.requests import Change
+from manor.deploy.deployment.plan.steps import Wanted
+from manor.deploy.deployment.services import long_running
+from manor.deploy.deployment.state import read_state
 from manor.model.views.services import ServiceStatus
 
 

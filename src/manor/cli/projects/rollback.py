@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from manor.cli.projects.changes import add_allow_empty, add_dry_run, add_hazard_options
 from manor.cli.runner import Command, Context, Parser
-from manor.client.connection import Connection
-from manor.delivery.progress import QuietDisplay
-from manor.deployment.change import accept_changes, carry_out
-from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.requests import rollback_of
-from manor.deployment.plan.rollback_target import failed_rollback_target
-from manor.deployment.plan.unconfirmed_rollback import UnconfirmedRollback
-from manor.deployment.queries import fetch_role
-from manor.deployment.session import Session
-from manor.volume_operations.password_check import check_logins
+from manor.data.volume_operations.password_check import check_logins
+from manor.deploy.client.connection import Connection
+from manor.deploy.deployment.change import accept_changes, carry_out
+from manor.deploy.deployment.options import ChangeOptions
+from manor.deploy.deployment.plan.requests import rollback_of
+from manor.deploy.deployment.plan.rollback_target import failed_rollback_target
+from manor.deploy.deployment.plan.unconfirmed_rollback import UnconfirmedRollback
+from manor.deploy.deployment.queries import fetch_role
+from manor.deploy.deployment.session import Session
+from manor.images.progress import QuietDisplay
 
 
 def _arguments(parser: Parser) -> None:

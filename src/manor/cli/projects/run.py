@@ -19,14 +19,14 @@ from manor.cli.services.containers import (
     script_command,
 )
 from manor.cli.services.run_containers import pin_written_volumes, run_attached, wait_until_listed
-from manor.client.snapshot import ClusterView
-from manor.compose.parser.model import Project
 from manor.config.errors import ManorError
-from manor.deployment.options import DeployOptions
-from manor.deployment.runs.dependencies import dependency_graph, plan_dependencies, start_dependencies
-from manor.deployment.runs.manual_runs import JobBusy, claim_run, wait_for_run
-from manor.deployment.runs.one_off import deployed_setup, per_node_volumes, plan_one_off
-from manor.deployment.runs.setup_release import wait_for_pins
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.compose.parser.model import Project
+from manor.deploy.deployment.options import DeployOptions
+from manor.deploy.deployment.runs.dependencies import dependency_graph, plan_dependencies, start_dependencies
+from manor.deploy.deployment.runs.manual_runs import JobBusy, claim_run, wait_for_run
+from manor.deploy.deployment.runs.one_off import deployed_setup, per_node_volumes, plan_one_off
+from manor.deploy.deployment.runs.setup_release import wait_for_pins
 from manor.model.role_state import Setup
 from manor.model.views.runs import run_name
 
@@ -121,7 +121,7 @@ def _select_service(context: Context, view: ClusterView) -> tuple[str, str]:
 
 
 def _warn_of_local_changes(context: Context, view: ClusterView, local: Project, service: str, image: str) -> None:
-    from manor.deployment.runs.local_changes import edited_mounts, undeployed_settings
+    from manor.deploy.deployment.runs.local_changes import edited_mounts, undeployed_settings
 
     if local.wants_stored_env:  # the local files say nothing about what a deployment would change
         return
@@ -177,9 +177,9 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
 
 
 def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
-    from manor.delivery.progress import LinesDisplay, QuietDisplay
-    from manor.deployment.assemble.compilation import load_compose
-    from manor.deployment.runs.undeployed_service import deliver_undeployed
+    from manor.deploy.deployment.assemble.compilation import load_compose
+    from manor.deploy.deployment.runs.undeployed_service import deliver_undeployed
+    from manor.images.progress import LinesDisplay, QuietDisplay
 
     selection = context.project
     local = selection.compose if selection.compose_name == project else None

@@ -9,16 +9,16 @@ from manor.cli.projects.changes import add_dry_run, add_hazard_options, apply_ch
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import require_root
 from manor.cli.services.run_containers import select_runs, stop_late_runs, stop_runs, warn_of_other_runs
-from manor.client import changes
-from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
-from manor.deployment.change import accept_changes, carry_out
-from manor.deployment.execute.scaling import send_counts
-from manor.deployment.options import ChangeOptions
-from manor.deployment.plan.requests import Change
-from manor.deployment.plan.steps import Wanted
-from manor.deployment.services import long_running
-from manor.deployment.state import read_state
+from manor.deploy.client import changes
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.change import accept_changes, carry_out
+from manor.deploy.deployment.execute.scaling import send_counts
+from manor.deploy.deployment.options import ChangeOptions
+from manor.deploy.deployment.plan.requests import Change
+from manor.deploy.deployment.plan.steps import Wanted
+from manor.deploy.deployment.services import long_running
+from manor.deploy.deployment.state import read_state
 from manor.model.rules.releases import declared_role
 from manor.model.schedule import COUNT_MAX
 

@@ -6,12 +6,12 @@ import math
 
 from manor.cli.projects.down import remove_project
 from manor.cli.runner import Command, Context, Parser
-from manor.client.conditions.reports import require_reports, unreported_nodes
-from manor.client.conditions.services import changing_nodes
-from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.wait import Done, Outcome, Waiting
-from manor.deployment.runs.exits import ExitWatch
-from manor.deployment.services import pick_services
+from manor.deploy.client.conditions.reports import require_reports, unreported_nodes
+from manor.deploy.client.conditions.services import changing_nodes
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.client.wait import Done, Outcome, Waiting
+from manor.deploy.deployment.runs.exits import ExitWatch
+from manor.deploy.deployment.services import pick_services
 from manor.model.views.services import ServiceStatus
 
 

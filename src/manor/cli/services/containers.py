@@ -10,12 +10,12 @@ from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from manor.cli.runner import Context, Parser
-from manor.client.wait import Waiting, announce_if_slow
 from manor.config.errors import ManorError
+from manor.deploy.client.wait import Waiting, announce_if_slow
+from manor.deploy.provision.clusters import Host
+from manor.deploy.provision.new_members import learn_logins
+from manor.deploy.provision.remote import CONNECTIONS_AT_ONCE
 from manor.model.responses import NodeInfo, Status
-from manor.provision.clusters import Host
-from manor.provision.new_members import learn_logins
-from manor.provision.remote import CONNECTIONS_AT_ONCE
 
 
 def add_process_options(parser: Parser) -> None:

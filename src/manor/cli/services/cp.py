@@ -22,11 +22,11 @@ from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
 from manor.cli.services.exec import instance_command
 from manor.cli.services.run_containers import pin_written_volumes
-from manor.client.snapshot import ClusterView
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
-from manor.deployment.runs.one_off import deployed_setup, plan_one_off
-from manor.kernel.files import closing_fd
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.runs.one_off import deployed_setup, plan_one_off
+from manor.host.kernel.files import closing_fd
 from manor.model.role_state import Setup
 
 Inside = Callable[[Sequence[str]], list[str]]  # a command in the container -> the local command that runs it

@@ -16,9 +16,9 @@ from manor.cli.services.containers import (
     reachable_hosts,
     script_command,
 )
-from manor.client.snapshot import fetch_schedule
-from manor.deployment.services import choose_instances
-from manor.shell import shell_script
+from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.deployment.services import choose_instances
+from manor.host.shell import shell_script
 
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 

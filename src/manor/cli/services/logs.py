@@ -21,16 +21,16 @@ import msgspec
 from manor.cli.develop.local import add_local_option, local_run, print_output, services_of_run
 from manor.cli.project import ProjectSelection
 from manor.cli.runner import Command, Context, Parser, discard_closed_stdout
-from manor.client.connection import Connection
-from manor.client.snapshot import fetch_schedule
-from manor.compose.local.background import BackgroundRun
 from manor.config.errors import ManorError
+from manor.config.findings import warn
 from manor.config.units import parse_duration
-from manor.deployment.execute.last_lines import NODES_AT_ONCE, read_output
-from manor.findings import warn
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.compose.local.background import BackgroundRun
+from manor.deploy.deployment.execute.last_lines import NODES_AT_ONCE, read_output
+from manor.host.kernel.threads import preload_msgspec_types
 from manor.http.agent_clock import cluster_time
 from manor.http.client import Client, NoConnection, Refused
-from manor.kernel.threads import preload_msgspec_types
 from manor.model.names import name_instance
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputLine, OutputPage, OutputQuery, printable
 from manor.model.responses import NodeInfo, Status

@@ -9,10 +9,10 @@ from msgspec import UNSET
 from manor.cli.develop.local import add_local_option, local_run, print_services, services_of_run
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
-from manor.client.conditions.reports import dead_nodes_with, silent_nodes
-from manor.client.snapshot import ClusterView
-from manor.client.tables import ago, span_ms
-from manor.deployment.services import pick_services
+from manor.deploy.client.conditions.reports import dead_nodes_with, silent_nodes
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.client.tables import ago, span_ms
+from manor.deploy.deployment.services import pick_services
 from manor.http.agent_clock import cluster_time
 from manor.http.client import ClientError
 from manor.model.cron import next_due
@@ -20,7 +20,7 @@ from manor.model.names import name_instance, name_nodes
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState, ServiceStatus
-from manor.volumes.space import format_size
+from manor.model.volumes.space import format_size
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 _SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE_STUCK)

@@ -10,12 +10,12 @@ from typing import Final
 
 from manor.cli.runner import Context
 from manor.cli.services.containers import reachable_hosts, run_on_nodes
-from manor.client import changes
-from manor.client.snapshot import ClusterSnapshot, ClusterView
-from manor.client.wait import DeadlineExceeded, Done, Outcome, Waiting
 from manor.config.errors import ManorError
-from manor.deployment.runs.one_off import per_node_volumes
-from manor.kernel.signal_numbers import LinuxSignal
+from manor.deploy.client import changes
+from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
+from manor.deploy.client.wait import DeadlineExceeded, Done, Outcome, Waiting
+from manor.deploy.deployment.runs.one_off import per_node_volumes
+from manor.host.kernel.signal_numbers import LinuxSignal
 from manor.model.role_state import Setup
 from manor.model.views.runs import RunInfo
 
@@ -142,8 +142,8 @@ def pin_written_volumes(context: Context, view: ClusterView, project: str, setup
     unpinned = [volume for volume in sorted(shared) if view.volume_pin(project, volume) is None]
     if not unpinned or len(view.nodes) == 1:
         return []
-    from manor.deployment.runs.setup_release import wait_for_pins
-    from manor.volume_operations.access import VolumeAccess
+    from manor.data.volume_operations.access import VolumeAccess
+    from manor.deploy.deployment.runs.setup_release import wait_for_pins
 
     access = VolumeAccess(context.cluster, context.agent, context.note)
     sandbox = view.project(project).sandbox

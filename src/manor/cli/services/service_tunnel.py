@@ -14,12 +14,12 @@ from typing import Final
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services import port_relay
 from manor.cli.services.containers import add_instance_options, reachable_hosts, script_command
-from manor.client.snapshot import fetch_schedule
 from manor.config.errors import ManorError
-from manor.deployment.services import choose_instances
-from manor.provision.clusters import Host
-from manor.provision.remote import RemoteFailed, RootRefused
-from manor.shell import shell_script
+from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.deployment.services import choose_instances
+from manor.deploy.provision.clusters import Host
+from manor.deploy.provision.remote import RemoteFailed, RootRefused
+from manor.host.shell import shell_script
 
 LOOPBACK: Final = "127.0.0.1"
 

@@ -7,9 +7,9 @@ import msgspec
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
 from manor.cli.services.containers import run_on_nodes
-from manor.client.conditions.reports import silent_nodes
-from manor.client.snapshot import ClusterView
-from manor.deployment.services import pick_services
+from manor.deploy.client.conditions.reports import silent_nodes
+from manor.deploy.client.snapshot import ClusterView
+from manor.deploy.deployment.services import pick_services
 from manor.lithos.commands.process_list import ContainerProcess
 from manor.lithos.commands.ps import size
 from manor.model.names import name_instance

@@ -16,10 +16,10 @@ from typing import Final
 
 from manor.cli.services import port_relay
 from manor.cli.services.service_tunnel import LOOPBACK, listen
-from manor.client.wait import QUICK_S
+from manor.deploy.client.wait import QUICK_S
+from manor.deploy.provision.clusters import Cluster
 from manor.http.client import Client, NoConnection
 from manor.http.cookie_filter import CookieFilter
-from manor.provision.clusters import Cluster
 
 PAGES_PORT: Final = 8380
 CHECK_EVERY_S: Final = 1.0  # often enough for the checks to share one ssh process

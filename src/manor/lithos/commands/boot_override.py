@@ -9,11 +9,11 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.boot_override import BootOverride
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.host.lithos_files.state import InstanceStatus, read_status
 from manor.lithos.errors import LithosError
-from manor.lithos.formats.boot_override import BootOverride
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.formats.state import InstanceStatus, read_status
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.lock import running_master
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from manor.config.dialect import LITHOS
+from manor.config.findings import warning_text
 from manor.config.loader import read_bounded
-from manor.findings import warning_text
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import read_master_config, require_sandbox

@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from manor.config.errors import ManorError
 from manor.config.units import parse_duration
-from manor.delivery.layers import lower_layers
-from manor.kernel.files import remove_tree, sync_directory
+from manor.host.kernel.files import remove_tree, sync_directory
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import RecordStore
+from manor.images.layers import lower_layers
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import LithosError
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import RecordStore
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.process_config import DELIVERED_OBJECTS, active_sandbox_names, read_processes, sandbox_of
 

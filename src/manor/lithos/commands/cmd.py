@@ -14,22 +14,22 @@ from pathlib import Path
 
 import msgspec
 
-from manor.container import terminal
-from manor.container.launch import Container, LaunchFailed
-from manor.findings import warn
-from manor.kernel import process
-from manor.kernel.process import is_alive
+from manor.config.findings import warn
+from manor.host.container import terminal
+from manor.host.container.launch import Container, LaunchFailed
+from manor.host.kernel import process
+from manor.host.kernel.process import is_alive
+from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.host.lithos_files.job_results import write_job_result
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
+from manor.host.lithos_files.output import JOURNAL, log_of
+from manor.host.lithos_files.state import Ending, Life, PendingHooks, Record, RecordStore, read_life
 from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.commands.detach import fork_to_background
 from manor.lithos.commands.options import add_log_options, parser, run_reporting_errors
 from manor.lithos.commands.overrides import Overrides, add_override_options, find_program, one_off_instance
 from manor.lithos.commands.stop import stop_commands, stop_on_hangup
 from manor.lithos.errors import Fatal, StartRefused
-from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
-from manor.lithos.formats.job_results import write_job_result
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, MasterConfig, Places
-from manor.lithos.formats.output import JOURNAL, log_of
-from manor.lithos.formats.state import Ending, Life, PendingHooks, Record, RecordStore, read_life
 from manor.lithos.instance.container_exec import MAIN_ENVIRON, allow_reopening, run_inside
 from manor.lithos.instance.foreground import hold_signals, wait_in_foreground
 from manor.lithos.instance.host import Host, prepare, require_root

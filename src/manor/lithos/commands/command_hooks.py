@@ -9,10 +9,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.container.accounts import UnknownAccount
-from manor.kernel.process import is_alive
-from manor.lithos.formats.container import Hook
-from manor.lithos.formats.state import Record
+from manor.host.container.accounts import UnknownAccount
+from manor.host.kernel.process import is_alive
+from manor.host.lithos_files.container import Hook
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX
 from manor.lithos.instance.hook_exec import (
     EXITS_WITHIN_S,

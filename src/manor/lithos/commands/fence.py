@@ -12,18 +12,18 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import cgroups, process
+from manor.host.kernel import cgroups, process
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import Record, RecordStore
+from manor.host.volumes.disk.volume import Volume
+from manor.host.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult, withdraw_fence, write_fence
+from manor.host.volumes.presence import OwnVolumes
 from manor.lithos.commands.stop import stop_container
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, read_master, sandbox_of
 from manor.model.names import is_plain_name
-from manor.volumes.disk.volume import Volume
-from manor.volumes.fence import FenceRequest, FenceResult, LiftRequest, LiftResult, withdraw_fence, write_fence
-from manor.volumes.presence import OwnVolumes
-from manor.volumes.unsaved import KilledServer
+from manor.model.volumes.unsaved import KilledServer
 
 _POLL_S: Final = 0.1
 _STARTED_WITHIN_S: Final = 60.0

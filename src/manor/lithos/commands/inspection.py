@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.kernel import cgroups, process
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import Record, RecordStore, read_status
+from manor.host.kernel import cgroups, process
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import Record, RecordStore, read_status
+from manor.host.volumes.disk.volume import Volume
+from manor.host.volumes.fence import VolumeFenced, require_unfenced
+from manor.host.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
+from manor.host.volumes.presence import OwnVolumes, read_label, require_disk
 from manor.lithos.master.lock import running_master
 from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG, read_master, sandbox_of
 from manor.lithos.validation.machine_config import read_configured, wanted
 from manor.model.names import is_plain_name
-from manor.volumes.disk.volume import Volume
-from manor.volumes.fence import VolumeFenced, require_unfenced
-from manor.volumes.inspection import InspectedCopy, InspectedInstance, Inspection, InspectionRequest
-from manor.volumes.presence import OwnVolumes, read_label, require_disk
 
 _MEASURED_WITHIN_S: Final = 5.0  # for all copies together
 

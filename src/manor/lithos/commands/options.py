@@ -11,8 +11,8 @@ from pathlib import Path
 
 from manor import VERSION
 from manor.config.errors import ManorError
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
 from manor.lithos.log import level_number
 
 

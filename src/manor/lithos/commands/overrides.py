@@ -17,14 +17,14 @@ import msgspec
 
 from manor.config import nodes
 from manor.config.loader import Document
-from manor.container.accounts import Locate, find_account, in_one_tree
-from manor.delivery.layers import locate
-from manor.kernel.rooted_paths import stat_inside
+from manor.host.container.accounts import Locate, find_account, in_one_tree
+from manor.host.kernel.rooted_paths import stat_inside
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName, is_process_name
+from manor.host.lithos_files.processes import ProcessEntry
+from manor.images.layers import locate
 from manor.lithos.commands.stored_files import require_stored, with_only_stored_writes
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_process_name
-from manor.lithos.formats.processes import ProcessEntry
 from manor.lithos.instance.container_exec import with_exec_options
 from manor.lithos.instance.own_variables import sets_variable
 from manor.lithos.process_config import read_container

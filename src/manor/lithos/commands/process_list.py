@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from manor.kernel import process
+from manor.host.kernel import process
 from manor.lithos.commands.scan import HELPERS, PAGE_BYTES, TICKS_PER_S
 
 

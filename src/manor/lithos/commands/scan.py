@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.kernel import process
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG, Places
-from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_status
+from manor.host.kernel import process
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG, Places
+from manor.host.lithos_files.state import InstanceStatus, Record, RecordStore, read_status
 from manor.lithos.instance.start import find_main_process
 from manor.lithos.master.bootstrap import PROCESS_NAME
 from manor.lithos.process_config import read_master

@@ -12,17 +12,17 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from manor.container.launch import send_signal
-from manor.container.pid_one import discards_signal
-from manor.kernel.process import is_alive
+from manor.host.container.launch import send_signal
+from manor.host.container.pid_one import discards_signal
+from manor.host.kernel.process import is_alive
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.running_commands import command_records
+from manor.host.lithos_files.state import Record
 from manor.lithos.commands.command_hooks import HookThread
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.running_commands import command_records
-from manor.lithos.formats.state import Record
 from manor.lithos.instance.database_stop import SCRIPT_ENDS_WITHIN_S, MemoryServers
 from manor.lithos.instance.stop_marker import mark_stopped
-from manor.volumes.unsaved import KilledServer
+from manor.model.volumes.unsaved import KilledServer
 
 POLL_S: Final = 0.05
 GONE_WITHIN_S: Final = 60.0  # after SIGKILL

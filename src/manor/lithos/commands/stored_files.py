@@ -6,8 +6,7 @@ import posixpath
 
 import msgspec
 
-from manor.lithos.errors import Fatal
-from manor.lithos.formats.container import (
+from manor.host.lithos_files.container import (
     ContainerConfig,
     DataVolume,
     ImagePath,
@@ -18,7 +17,8 @@ from manor.lithos.formats.container import (
     Volume,
     reserved_mount_point,
 )
-from manor.lithos.formats.field_types import is_below, normal
+from manor.host.lithos_files.field_types import is_below, normal
+from manor.lithos.errors import Fatal
 
 
 def require_stored(config: ContainerConfig, path: str) -> None:

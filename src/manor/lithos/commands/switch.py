@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from manor.findings import warn
+from manor.config.findings import warn
+from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG
+from manor.host.lithos_files.switch_request import SwitchRequest
 from manor.lithos.commands.options import is_verbose, parser, run_reporting_errors
-from manor.lithos.formats.master_config import DEFAULT_MASTER_CONFIG
-from manor.lithos.formats.switch_request import SwitchRequest
 from manor.lithos.instance.host import require_root
 from manor.lithos.master.bootstrap import read_master_config
 from manor.lithos.master.lock import running_master

@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn
 
-from manor.kernel.heap import use_one_arena
-from manor.kernel.startup import import_without, importing
-from manor.kernel.threads import preload_msgspec_types, shorten_gil_interval
+from manor.host.kernel.heap import use_one_arena
+from manor.host.kernel.startup import import_without, importing
+from manor.host.kernel.threads import preload_msgspec_types, shorten_gil_interval
 from manor.lithos.commands.options import add_config, add_log_options, parser, run_reporting_errors
 from manor.lithos.errors import Fatal
 from manor.lithos.master.bootstrap import MULTIPROC_DIR, PROCESS_NAME, block_signals, read_master_config

@@ -20,12 +20,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.databases.engines import SERVERS
-from manor.databases.schema import Unobservable
-from manor.databases.sqlite import sqlite_fingerprint
-from manor.kernel.files import closing_fd, write_whole
-from manor.kernel.live_tree import opened_path
-from manor.lithos.databases.running import RunningServer, servers_among
+from manor.host.databases.detection.running import RunningServer, servers_among
+from manor.host.databases.engines import SERVERS
+from manor.host.databases.schema import Unobservable
+from manor.host.databases.sqlite import sqlite_fingerprint
+from manor.host.kernel.files import closing_fd, write_whole
+from manor.host.kernel.live_tree import opened_path
 from manor.lithos.fingerprints.outside import describe_data_use, uses_outside_database
 from manor.lithos.fingerprints.servers import ServerBusy, server_fingerprint
 from manor.lithos.fingerprints.volume_scan import (

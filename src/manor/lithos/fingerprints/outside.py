@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.tcp_sockets import LISTEN, address_of, port_of, read_sockets
+from manor.host.kernel.tcp_sockets import LISTEN, address_of, port_of, read_sockets
 from manor.model.updates.data_variables import READABLE_SCHEMES, UNREADABLE_SCHEMES, find_data_variable
 
 _PORTS: Final = frozenset({3306, 5432, 5433, 6432, 6543, 25060})  # of PostgreSQL and MySQL, also pooled or hosted

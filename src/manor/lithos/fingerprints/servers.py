@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.databases.engines import SERVERS
-from manor.databases.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
-from manor.kernel.files import closing_fd
+from manor.host.databases.engines import SERVERS
+from manor.host.databases.schema import MIGRATION_TABLES, READ_WITHIN_S, Fingerprint, Unobservable, fingerprint_of
+from manor.host.kernel.files import closing_fd
+from manor.host.shell import shell_command
+from manor.host.shell.statuses import BUSY, NO_SHELL, NOT_EXECUTABLE, UNAVAILABLE
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, BLOCK_BYTES, MAIN_ENVIRON, request_exec
-from manor.shell import shell_command
-from manor.shell.statuses import BUSY, NO_SHELL, NOT_EXECUTABLE, UNAVAILABLE
 
 _SCRIPTS: Final = {engine.name: engine.schema for engine in SERVERS if engine.schema}
 _OUTPUT_BYTES_MAX: Final = 32 << 20

@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
-from manor.databases.capabilities import Engine
-from manor.databases.engines import directory_owner, servers_in
-from manor.databases.schema import Unobservable
-from manor.databases.sqlite import SQLITE_HEADER
-from manor.kernel.files import closing_fd
-from manor.kernel.live_tree import opened_file, opened_path
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.databases.capabilities import Engine
+from manor.host.databases.engines import directory_owner, servers_in
+from manor.host.databases.schema import Unobservable
+from manor.host.databases.sqlite import SQLITE_HEADER
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.live_tree import opened_file, opened_path
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.lithos.instance.database_files import looks_like_database
 
 SCAN_WITHIN_S: Final = 4.0

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from manor.kernel.fanotify import ChangeQueue
+from manor.host.kernel.fanotify import ChangeQueue
 
 Processes = Mapping[Path, Collection[int]]  # the pids of containers, by their runtime directories
 

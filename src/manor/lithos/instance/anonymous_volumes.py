@@ -15,10 +15,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.kernel.files import locked_directory, sync_directory
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.output import log_of
+from manor.host.kernel.files import locked_directory, sync_directory
+from manor.host.lithos_files.container import DataVolume
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.output import log_of
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 from manor.lithos.validation.volumes import anonymous_path
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.container.accounts import Account
+from manor.host.container.accounts import Account
 from manor.lithos.instance.secret_arguments import reveal_arguments
 
 MAIN_ENVIRON: Final = "MANOR_MAIN_ENVIRON=1"  # see requested_environment() in init.c

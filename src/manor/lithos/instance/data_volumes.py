@@ -14,13 +14,13 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.file_systems import sync_file_system
-from manor.kernel.files import closing_fd, locked_directory, remove_tree, sync_directory
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.sandbox import OWN_IDS_COUNT
+from manor.host.kernel.file_systems import sync_file_system
+from manor.host.kernel.files import closing_fd, locked_directory, remove_tree, sync_directory
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.lithos_files.container import DataVolume
+from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
+from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
-from manor.volumes.disk.volumes_dir import make_volumes_dir
 
 NOBODY: Final = 65_534
 

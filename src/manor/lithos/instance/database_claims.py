@@ -13,21 +13,26 @@ from typing import Final
 
 import msgspec
 
-from manor.databases.capabilities import Engine
-from manor.databases.engines import SERVERS, memory_of, servers_named
-from manor.databases.files import list_entries
-from manor.databases.sources import Source, find_miss
-from manor.databases.survey import current_in, survey
-from manor.delivery.layers import locate
-from manor.kernel.files import closing_fd
-from manor.kernel.rooted_paths import open_inside
-from manor.lithos.databases.commands import SCRIPT_BYTES_MAX, Command, ReadScript
-from manor.lithos.databases.servers import data_paths, databases_started_by, is_shared_and_writable, path_in_image
-from manor.lithos.databases.start_scripts import commands_in_scripts
+from manor.host.databases.capabilities import Engine
+from manor.host.databases.detection.commands import SCRIPT_BYTES_MAX, Command, ReadScript
+from manor.host.databases.detection.servers import (
+    data_paths,
+    databases_started_by,
+    is_shared_and_writable,
+    path_in_image,
+)
+from manor.host.databases.detection.start_scripts import commands_in_scripts
+from manor.host.databases.engines import SERVERS, memory_of, servers_named
+from manor.host.databases.files import list_entries
+from manor.host.databases.sources import Source, find_miss
+from manor.host.databases.survey import current_in, survey
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.rooted_paths import open_inside
+from manor.host.lithos_files.container import DataVolume, Volume
+from manor.host.volumes.disk.unopened import is_unopened, mark_opened
+from manor.images.layers import locate
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import DataVolume, Volume
 from manor.lithos.validation.results import Instance, PlannedVolume
-from manor.volumes.disk.unopened import is_unopened, mark_opened
 
 ANY_SERVER: Final = ""  # in the claim on a whole mount
 _ListCommands = Callable[[Command, ReadScript], Iterator[Command]]

@@ -11,11 +11,11 @@ import posixpath
 import struct
 from typing import Final
 
-from manor.databases.engines import directory_owner
-from manor.databases.files import list_entries
-from manor.databases.redis import SNAPSHOT_HEADER
-from manor.databases.sqlite import SQLITE_HEADER
-from manor.kernel.live_tree import opened_file
+from manor.host.databases.engines import directory_owner
+from manor.host.databases.files import list_entries
+from manor.host.databases.redis import SNAPSHOT_HEADER
+from manor.host.databases.sqlite import SQLITE_HEADER
+from manor.host.kernel.live_tree import opened_file
 
 _HEADER_BYTES: Final = 32
 _SIGNATURES: Final = (  # offset and bytes

@@ -26,10 +26,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import process
-from manor.kernel.files import write_whole
+from manor.host.kernel import process
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.state import Record
 from manor.lithos.errors import DatabaseInUse, StartsInTurn
-from manor.lithos.formats.state import Record
 from manor.lithos.instance.database_claims import Claim, Writer, checker_paths, has_program
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.start_order import Sharer, find_predecessor, is_same_service

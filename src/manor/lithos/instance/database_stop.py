@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.databases import redis
-from manor.databases.capabilities import Memory
-from manor.kernel import cgroups, process
-from manor.lithos.databases.running import RunningServer, memory_servers_among
-from manor.lithos.formats.killed_servers import write_killed_server
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.service_map_file import standby_path
-from manor.lithos.formats.state import Record
+from manor.host.databases import redis
+from manor.host.databases.capabilities import Memory
+from manor.host.databases.detection.running import RunningServer, memory_servers_among
+from manor.host.kernel import cgroups, process
+from manor.host.lithos_files.killed_servers import write_killed_server
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.service_map_file import standby_path
+from manor.host.lithos_files.state import Record
+from manor.host.volumes.presence import read_own_volumes
 from manor.lithos.instance.volume_sharers import shared_directories
-from manor.volumes.presence import read_own_volumes
-from manor.volumes.unsaved import KilledServer
+from manor.model.volumes.unsaved import KilledServer
 
 SCRIPT_ENDS_WITHIN_S: Final = 0.2  # after its server, before it gets the stop signal
 _FREE_BYTES_MIN: Final = 1 << 20
@@ -68,7 +68,7 @@ class MemoryServers:
     """Observes those servers in a node's containers."""
 
     places: Places
-    own_volumes: Path | None = None  # see `volumes/presence.py`
+    own_volumes: Path | None = None  # see `host/volumes/presence.py`
     layout: cgroups.Layout | None = None
 
     def find(self, record: Record) -> list[MemoryServer]:

@@ -18,10 +18,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import mounts
-from manor.kernel.files import closing_fd
-from manor.kernel.loop_devices import BLOCK_BYTES, attached_loop_device
-from manor.volumes.disk.volumes_dir import make_volumes_dir
+from manor.host.kernel import mounts
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.loop_devices import BLOCK_BYTES, attached_loop_device
+from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 
 _SEARCH_PATH: Final = "/usr/sbin:/sbin:/usr/bin:/bin"
 _TOOL_WITHIN_S: Final = 600.0

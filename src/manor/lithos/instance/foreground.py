@@ -10,10 +10,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from manor.container.launch import Container, send_signal
-from manor.container.terminal import SharedTerminal
-from manor.kernel import pidfds, process
-from manor.lithos.formats.state import Ending, finished, read_life
+from manor.host.container.launch import Container, send_signal
+from manor.host.container.terminal import SharedTerminal
+from manor.host.kernel import pidfds, process
+from manor.host.lithos_files.state import Ending, finished, read_life
 
 FORWARDED_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 TERMINATING_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)

@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.kernel.process import boottime
-from manor.kernel.rooted_paths import stat_inside
-from manor.kernel.tcp_sockets import LISTEN, listening_sockets
+from manor.host.kernel.process import boottime
+from manor.host.kernel.rooted_paths import stat_inside
+from manor.host.kernel.tcp_sockets import LISTEN, listening_sockets
+from manor.host.lithos_files.state import Record
 from manor.lithos.events import ProbeDone, RunProbe
-from manor.lithos.formats.state import Record
 from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
 from manor.lithos.instance.heartbeat_files import HeartbeatFiles

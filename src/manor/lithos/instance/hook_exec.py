@@ -7,8 +7,8 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from manor.container.accounts import find_account
-from manor.lithos.formats.container import Hook
+from manor.host.container.accounts import find_account
+from manor.host.lithos_files.container import Hook
 from manor.lithos.instance.container_exec import MAIN_ENVIRON, request_exec, with_exec_options
 
 EXITS_WITHIN_S: Final = 1.0  # how long to wait for the container's exit after a result that `may_be_cut_short`

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.container.launch import INIT, INIT_INSIDE
-from manor.kernel import cgroups, mounts
-from manor.kernel.files import UNFINISHED, locked_directory
+from manor.host.container.launch import INIT, INIT_INSIDE
+from manor.host.kernel import cgroups, mounts
+from manor.host.kernel.files import UNFINISHED, locked_directory
+from manor.host.lithos_files.master_config import MasterConfig, Places
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.validation.report import find_programs
 
 # The hierarchies in which every instance has a group of its own; v2 has one for all of them.

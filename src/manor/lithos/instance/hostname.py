@@ -7,10 +7,10 @@ import os
 from pathlib import Path
 from typing import Final
 
-from manor.lithos.formats.container import Persistent
+from manor.host.lithos_files.container import Persistent
+from manor.http.trust.node_name import node_name
 from manor.lithos.validation.image import is_regular_in_image
 from manor.lithos.validation.results import Instance
-from manor.trust.node_name import node_name
 
 ETC_HOSTNAME: Final = "/etc/hostname"
 LABEL_LENGTH_MAX: Final = 63

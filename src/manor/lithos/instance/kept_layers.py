@@ -16,11 +16,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import sync_directory
+from manor.host.kernel.files import sync_directory
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import RecordStore
 from manor.lithos.errors import StartDelayed
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.kept_root import mount_point_of, unmount_kept_root
 from manor.lithos.validation.results import DesiredState, Instance, LayerPools
 from manor.model.writable_layers import LayerUsage

@@ -14,18 +14,18 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import mounts, namespaces
-from manor.kernel.files import closing_fd, remove_tree, sync_directory
+from manor.host.kernel import mounts, namespaces
+from manor.host.kernel.files import closing_fd, remove_tree, sync_directory
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY
+from manor.host.volumes.disk.volumes_dir import make_volumes_dir
+from manor.host.volumes.presence import DiskNotMounted, require_disk
 from manor.lithos.errors import StartDelayed, StartRefused
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY
 from manor.lithos.instance.disk_layer import mount_new_layer, mount_stored_layer
 from manor.lithos.instance.image_layers import ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import writable_layer_namespace
 from manor.lithos.instance.rootfs import enter_stage, hide_files, log_layer_in_memory
 from manor.lithos.validation.results import Instance
-from manor.volumes.disk.volumes_dir import make_volumes_dir
-from manor.volumes.presence import DiskNotMounted, require_disk
 
 # This attribute of the root says what the overlay was mounted from. No container can see a trusted attribute.
 _SOURCES: Final = "trusted.manor.sources"

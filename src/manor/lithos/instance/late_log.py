@@ -11,8 +11,8 @@ import socket
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import closing_fd
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.kernel.files import closing_fd
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.instance.log_rotation import open_log, write_line
 
 SOCKET: Final = "late-log"

@@ -15,10 +15,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from manor.kernel.file_systems import discard_head
-from manor.kernel.files import UNFINISHED, append_whole
-from manor.lithos.formats.output import JOURNAL, part, times_of
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.kernel.file_systems import discard_head
+from manor.host.kernel.files import UNFINISHED, append_whole
+from manor.host.lithos_files.output import JOURNAL, part, times_of
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.instance.host import log_readers, make_log_directory
 
 JOURNAL_SOCKET: Final = "/run/systemd/journal/stdout"

@@ -8,10 +8,10 @@ import socket
 from functools import partial
 from pathlib import Path
 
-from manor.kernel.files import closing_fd, read_whole, write_all
+from manor.host.kernel.files import closing_fd, read_whole, write_all
+from manor.host.lithos_files.field_types import HOST_GATEWAY
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.field_types import HOST_GATEWAY
-from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.instance.hostname import hostname_of
 from manor.lithos.instance.plan import HOSTS, RESOLV_CONF
 from manor.lithos.network.routing import gateway_address

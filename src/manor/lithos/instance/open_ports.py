@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.kernel.tcp_sockets import listening_addresses
+from manor.host.kernel.tcp_sockets import listening_addresses
 from manor.lithos.network import dns
 from manor.lithos.validation.results import Address
 

@@ -15,16 +15,16 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.container.launch import create_user_namespace, open_source
-from manor.container.plan import Source
-from manor.kernel import mounts
-from manor.kernel.files import closing_fd
-from manor.kernel.id_map import IdMap, IdRange, format_map
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.container.launch import create_user_namespace, open_source
+from manor.host.container.plan import Source
+from manor.host.kernel import mounts
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.id_map import IdMap, IdRange, format_map
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.lithos_files.container import Persistent
+from manor.host.lithos_files.field_types import Span
+from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import Persistent
-from manor.lithos.formats.field_types import Span
-from manor.lithos.formats.sandbox import OWN_IDS_COUNT
 from manor.lithos.instance.host import Host
 from manor.lithos.validation.results import Instance
 from manor.lithos.validation.volumes import planned_volumes

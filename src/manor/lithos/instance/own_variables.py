@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from manor.config.errors import ConfigError
-from manor.container.accounts import find_account
-from manor.delivery.layers import locate
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.container_file import read_container
-from manor.lithos.formats.processes import entry_of_instance
-from manor.lithos.formats.state import Record
+from manor.host.container.accounts import find_account
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.container_file import read_container
+from manor.host.lithos_files.processes import entry_of_instance
+from manor.host.lithos_files.state import Record
+from manor.images.layers import locate
 
 
 def sets_variable(config: ContainerConfig, image: Path, name: str) -> bool:

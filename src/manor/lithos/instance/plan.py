@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal, get_args
 
-from manor.container.launch import WITH_INIT
-from manor.container.plan import Mount, Plan, capability_mask
-from manor.kernel.id_map import format_map
-from manor.kernel.sysctls import sysctl_path
-from manor.lithos.formats.container import (
+from manor.host.container.launch import WITH_INIT
+from manor.host.container.plan import Mount, Plan, capability_mask
+from manor.host.kernel.id_map import format_map
+from manor.host.kernel.sysctls import sysctl_path
+from manor.host.lithos_files.container import (
     SYSTEMD_VARIABLES,
     ContainerConfig,
     DataVolume,

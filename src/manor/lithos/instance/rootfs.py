@@ -19,19 +19,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from manor.container.launch import INIT_INSIDE
-from manor.container.plan import Mount, Source
-from manor.delivery.attributes import ATTRIBUTES_FILE
-from manor.delivery.hard_links import LINKS_FILE
-from manor.delivery.layers import LAYER_FILE
-from manor.delivery.named_pipes import PIPES_FILE
-from manor.delivery.privileges import PRIVILEGES_FILE
-from manor.kernel import cgroups, mounts
-from manor.kernel.files import closing_fd, locked_directory
-from manor.kernel.fs_credentials import FileIdentity, opening_files_as
-from manor.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
-from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import (
+from manor.host.container.launch import INIT_INSIDE
+from manor.host.container.plan import Mount, Source
+from manor.host.kernel import cgroups, mounts
+from manor.host.kernel.files import closing_fd, locked_directory
+from manor.host.kernel.fs_credentials import FileIdentity, opening_files_as
+from manor.host.kernel.rooted_paths import make_directories_inside, open_inside, open_parent_inside
+from manor.host.lithos_files.container import (
     RESERVED_PLACES,
     DataVolume,
     ImagePath,
@@ -41,6 +35,12 @@ from manor.lithos.formats.container import (
     Tmpfs,
     reserved_mount_point,
 )
+from manor.images.attributes import ATTRIBUTES_FILE
+from manor.images.hard_links import LINKS_FILE
+from manor.images.layers import LAYER_FILE
+from manor.images.named_pipes import PIPES_FILE
+from manor.images.privileges import PRIVILEGES_FILE
+from manor.lithos.errors import StartRefused
 from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
 from manor.lithos.instance.database_claims import checker_paths
 from manor.lithos.instance.disk_layer import mount_temporary_layer

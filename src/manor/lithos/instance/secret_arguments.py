@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 
 FILE: Final = "secret-arguments"  # cantal hides the command lines of a container that has it
 PREFIX: Final = "<secret:"

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from manor.kernel.files import closing_fd
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.kernel.files import closing_fd
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 
 
 class LinkedFile(NamedTuple):

@@ -20,7 +20,7 @@ import posixpath
 from collections.abc import Iterable
 from typing import Final
 
-from manor.kernel.live_tree import opened_path
+from manor.host.kernel.live_tree import opened_path
 
 _ATTRIBUTE: Final = "user.manor.shipped"
 _CONTENT_ATTRIBUTE: Final = "user.manor.content"

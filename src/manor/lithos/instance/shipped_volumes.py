@@ -25,20 +25,21 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
-from manor.delivery.attributes import Attributes, read_attributes
-from manor.delivery.errors import ImageMalformed
-from manor.kernel.files import closing_fd, locked_directory, sync_directory, write_whole
-from manor.kernel.live_tree import opened_file, opened_path
-from manor.kernel.rooted_paths import open_inside
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.formats.shipped_updates import (
+from manor.host.kernel.files import closing_fd, locked_directory, sync_directory, write_whole
+from manor.host.kernel.live_tree import opened_file, opened_path
+from manor.host.kernel.rooted_paths import open_inside
+from manor.host.lithos_files.container import DataVolume
+from manor.host.lithos_files.shipped_updates import (
     LEFT_BYTES_MAX,
     PATHS_MAX,
     ShippedFiles,
     ShippedUpdate,
     append_shipped_update,
 )
-from manor.lithos.formats.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
+from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
+from manor.host.volumes.disk.volumes_dir import make_volumes_dir
+from manor.host.volumes.replaced import replaced_contents
+from manor.images.attributes import Attributes, read_attributes
 from manor.lithos.instance.database_files import Databases
 from manor.lithos.instance.shipped_files import (
     Comparison,
@@ -55,8 +56,7 @@ from manor.lithos.instance.shipped_history import FileHistory, reconcile
 from manor.lithos.instance.shipped_marks import ShippedMarks
 from manor.lithos.log import log
 from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
-from manor.volumes.disk.volumes_dir import make_volumes_dir
-from manor.volumes.replaced import replaced_contents
+from manor.model.delivery_errors import ImageMalformed
 
 
 class _User(msgspec.Struct, frozen=True, kw_only=True):

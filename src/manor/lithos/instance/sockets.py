@@ -13,9 +13,9 @@ import socket
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from manor.kernel import cgroups, pidfds, syscalls
+from manor.host.kernel import cgroups, pidfds, syscalls
+from manor.host.lithos_files.state import Record
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.state import Record
 from manor.lithos.validation.results import Address, Port
 
 FIRST_INHERITED: Final = 3

@@ -20,20 +20,20 @@ from typing import Final
 
 import msgspec
 
-from manor.container import seccomp, seccomp_allowlist
-from manor.container.launch import Container, LaunchFailed, LaunchOptions
-from manor.container.launch import launch as launch_container
-from manor.kernel import cgroups, namespaces, process
-from manor.kernel.files import closing_fd, remove_tree
-from manor.kernel.low_ports import allow_low_ports
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.databases.commands import Command, commands_run_by
-from manor.lithos.databases.start_scripts import commands_in_scripts
+from manor.host.container import seccomp, seccomp_allowlist
+from manor.host.container.launch import Container, LaunchFailed, LaunchOptions
+from manor.host.container.launch import launch as launch_container
+from manor.host.databases.detection.commands import Command, commands_run_by
+from manor.host.databases.detection.start_scripts import commands_in_scripts
+from manor.host.kernel import cgroups, namespaces, process
+from manor.host.kernel.files import closing_fd, remove_tree
+from manor.host.kernel.low_ports import allow_low_ports
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.lithos_files.container import Persistent, Secret, SecretFile, Secrets, Statedir
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.output import JOURNAL
+from manor.host.lithos_files.state import Ending, Life, Record, RecordStore
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import Persistent, Secret, SecretFile, Secrets, Statedir
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.output import JOURNAL
-from manor.lithos.formats.state import Ending, Life, Record, RecordStore
 from manor.lithos.instance.anonymous_volumes import adopt_volumes, follow_adoptions
 from manor.lithos.instance.database_claims import (
     describe_writer,

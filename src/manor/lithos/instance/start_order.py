@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.database_claims import ANY_SERVER, Claim, Writer
 
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import Record
 
 _MARKER: Final = "stopped"  # in the container's runtime directory
 

@@ -6,15 +6,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from manor.lithos.errors import StartDelayed, StartRefused
-from manor.lithos.formats.container import DataVolume
-from manor.lithos.instance.host import Host
-from manor.lithos.own_volumes import own_volumes_of
-from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
-from manor.volumes.attached import NotAttached, replicated_path
-from manor.volumes.disk.volumes_dir import make_volumes_dir
-from manor.volumes.fence import VolumeFenced, require_unfenced
-from manor.volumes.presence import (
+from manor.host.lithos_files.container import DataVolume
+from manor.host.volumes.attached import NotAttached, replicated_path
+from manor.host.volumes.disk.volumes_dir import make_volumes_dir
+from manor.host.volumes.fence import VolumeFenced, require_unfenced
+from manor.host.volumes.presence import (
     DiskNotMounted,
     OutdatedCopy,
     OwnVolumes,
@@ -24,6 +20,10 @@ from manor.volumes.presence import (
     require_disk,
     write_label,
 )
+from manor.lithos.errors import StartDelayed, StartRefused
+from manor.lithos.instance.host import Host
+from manor.lithos.own_volumes import own_volumes_of
+from manor.lithos.validation.results import HostPath, Instance, PlannedVolume
 
 
 def require_volumes(instance: Instance, host: Host) -> Instance:

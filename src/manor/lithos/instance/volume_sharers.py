@@ -13,10 +13,10 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from manor.kernel import cgroups, process
-from manor.kernel.files import locked_directory, write_whole
-from manor.lithos.databases.running import RunningServer, running_servers
-from manor.lithos.formats.state import Record, RecordStore
+from manor.host.databases.detection.running import RunningServer, running_servers
+from manor.host.kernel import cgroups, process
+from manor.host.kernel.files import locked_directory, write_whole
+from manor.host.lithos_files.state import Record, RecordStore
 from manor.lithos.instance.database_claims import Claim, Writer, shared_mounts
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.start_order import Sharer

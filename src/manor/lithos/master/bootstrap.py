@@ -6,8 +6,8 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from manor.host.lithos_files.master_config import MasterConfig, Places
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.master_config import MasterConfig, Places
 from manor.lithos.process_config import ConfigError, read_master
 from manor.model.names import is_plain_name
 

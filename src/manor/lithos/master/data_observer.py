@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.kernel import cgroups, process
-from manor.kernel.clock import wall_offset_s
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import InstanceStatus, Record, RecordStore
+from manor.host.kernel import cgroups, process
+from manor.host.kernel.clock import wall_offset_s
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import InstanceStatus, Record, RecordStore
+from manor.host.volumes.attached import replicated_path
 from manor.lithos.instance.host import Host
 from manor.lithos.log import log
 from manor.lithos.master.service_map import CachedServiceMap
@@ -28,7 +29,6 @@ from manor.lithos.validation.results import Instance
 from manor.model.data_observation import DataObservation, DataRequest
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule import ENTRY_SUFFIX
-from manor.volumes.attached import replicated_path
 
 if TYPE_CHECKING:
     from manor.lithos.fingerprints.observer import Project, ProjectObserver

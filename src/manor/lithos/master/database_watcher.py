@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from manor.host.lithos_files.state import Record
 from manor.lithos import events as e
-from manor.lithos.formats.state import Record
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.volume_sharers import observe_database
 from manor.lithos.master.threads import in_thread

@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from manor.kernel import cgroups, inotify
-from manor.lithos.formats.output import JOURNAL
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import Record
+from manor.host.kernel import cgroups, inotify
+from manor.host.lithos_files.output import JOURNAL
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.late_log import awaits_log, hand_over_log
 from manor.lithos.instance.log_rotation import is_large, note_time, rotate_open
 from manor.lithos.log import log

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from manor.container.accounts import UnknownAccount
+from manor.host.container.accounts import UnknownAccount
 from manor.lithos.events import HookDone, RunHook
 from manor.lithos.instance.hook_exec import describe_result, start_logged_hook
 from manor.lithos.instance.own_variables import container_sets_variable

@@ -18,17 +18,17 @@ from pathlib import Path
 
 import msgspec
 
-from manor.container import seccomp, seccomp_allowlist
-from manor.container.launch import parse_pids
-from manor.kernel import cgroups, process
-from manor.kernel.files import UNFINISHED
-from manor.kernel.process import is_alive
-from manor.kernel.sd_notify import notify
-from manor.kernel.threads import grow_descriptor_table
+from manor.host.container import seccomp, seccomp_allowlist
+from manor.host.container.launch import parse_pids
+from manor.host.kernel import cgroups, process
+from manor.host.kernel.files import UNFINISHED
+from manor.host.kernel.process import is_alive
+from manor.host.kernel.sd_notify import notify
+from manor.host.kernel.threads import grow_descriptor_table
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.state import InstanceStatus, Record, RecordStore, read_life, read_status
 from manor.lithos.errors import Fatal
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, read_life, read_status
 from manor.lithos.instance.host import Host, is_on_tmpfs, join_group, leave_group, prepare, require_root, take_down
 from manor.lithos.instance.image_layers import drop_unused_layers
 from manor.lithos.instance.kept_layers import unmount_kept_roots
@@ -188,7 +188,7 @@ class MasterProcess:
 
     def _make_ready(self, configured: Configured, desired: DesiredState) -> None:
         """Import lazy modules now, so that a package upgrade cannot mix two versions."""
-        import manor.container.plan
+        import manor.host.container.plan
 
         entries = [entry for sandbox in configured.sandboxes.values() for entry in sandbox.entries.values()]
         if any(entry.container is not None and has_secrets(entry.container.value) for entry in entries):
@@ -200,7 +200,7 @@ class MasterProcess:
             self._compiler.start()
         if any(probe and probe.probe.http for instance in instances for probe in (instance.readiness, instance.health)):
             import manor.lithos.instance.http_check
-        assert manor.container.plan
+        assert manor.host.container.plan
 
     def _earlier(self) -> dict[str, InstanceStatus]:
         """Return the statuses that the previous master published during this boot."""

@@ -18,23 +18,24 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.container.launch import LaunchFailed, send_signal
-from manor.container.pid_one import discards_signal
-from manor.kernel import cgroups, heap, pidfds, process
-from manor.kernel.clock import ClockSteps, wall_offset_s
-from manor.kernel.cpu_meter import CpuMeter, has_advanced
-from manor.kernel.files import remove_tree
-from manor.kernel.process import is_alive
-from manor.kernel.sd_notify import notify, watchdog_interval_s
+from manor.host.container.launch import LaunchFailed, send_signal
+from manor.host.container.pid_one import discards_signal
+from manor.host.kernel import cgroups, heap, pidfds, process
+from manor.host.kernel.clock import ClockSteps, wall_offset_s
+from manor.host.kernel.cpu_meter import CpuMeter, has_advanced
+from manor.host.kernel.files import remove_tree
+from manor.host.kernel.process import is_alive
+from manor.host.kernel.sd_notify import notify, watchdog_interval_s
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.final_exits import FinalExit, read_final_exits, write_final_exits
+from manor.host.lithos_files.output import JOURNAL
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import InstanceStatus, Record, RecordStore, finished, read_life
+from manor.host.volumes.presence import OWN_VOLUMES_FILE
 from manor.lithos import events as e
 from manor.lithos.boot_hold import BootHold
 from manor.lithos.dependencies import unready_dependency
 from manor.lithos.errors import DatabaseInUse, StartDelayed, StartRefused
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.final_exits import FinalExit, read_final_exits, write_final_exits
-from manor.lithos.formats.output import JOURNAL
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import InstanceStatus, Record, RecordStore, finished, read_life
 from manor.lithos.instance.database_stop import MemoryServers
 from manor.lithos.instance.health_checks import Prober
 from manor.lithos.instance.host import Host
@@ -77,7 +78,6 @@ from manor.lithos.network.watcher import NetworkWatcher
 from manor.lithos.supervisor import Supervisor
 from manor.lithos.validation.results import DesiredState, Instance
 from manor.model.writable_layers import LayerUsage
-from manor.volumes.presence import OWN_VOLUMES_FILE
 
 STARTS_AT_ONCE_MAX: Final = 8
 STARTS_PER_CPU: Final = 4  # a start spends much of its time waiting for the kernel

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.kernel.files import append_whole, write_whole
-from manor.lithos.formats.processes import ProcessEntry, config_log_document
-from manor.lithos.formats.state import InstanceStatus, MasterStatus
+from manor.host.kernel.files import append_whole, write_whole
+from manor.host.lithos_files.processes import ProcessEntry, config_log_document
+from manor.host.lithos_files.state import InstanceStatus, MasterStatus
 from manor.lithos.log import log
 from manor.lithos.master.bootstrap import MULTIPROC_DIR
 from manor.model.data_observation import DataObservation
@@ -121,7 +121,7 @@ class Metrics:
             log.error("there are no metrics until the next restart: %s: %s", directory, error.strerror)
             os.environ.pop(MULTIPROC_DIR, None)
             self.entries_max = 0
-        from manor.kernel.prometheus import CollectorRegistry, Counter, Gauge, multiprocess
+        from manor.host.kernel.prometheus import CollectorRegistry, Counter, Gauge, multiprocess
 
         merge: Any = multiprocess.MultiProcessCollector.merge
         mark_dead: Any = multiprocess.mark_process_dead

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from manor.host.lithos_files.state import Record
 from manor.lithos import events as e
-from manor.lithos.formats.state import Record
 from manor.lithos.instance.database_stop import SCRIPT_ENDS_WITHIN_S, MemoryServers
 
 _POLL_S: Final = 0.05

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from manor.lithos.formats.service_map_file import read_service_map, standby_path
+from manor.host.lithos_files.service_map_file import read_service_map, standby_path
 from manor.model.network.service_map import ServiceMap
 
 

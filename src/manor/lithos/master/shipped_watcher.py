@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import inotify
+from manor.host.kernel import inotify
 from manor.lithos.instance.shipped_volumes import check_shipped_volumes
 from manor.lithos.master.threads import in_thread
 

@@ -11,7 +11,7 @@ import asyncio
 import os
 from collections.abc import Callable, Iterable
 
-from manor.kernel.signalfd import open_signalfd, read_signal
+from manor.host.kernel.signalfd import open_signalfd, read_signal
 
 
 class SignalReader:

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ConfigError
-from manor.lithos.formats.master_config import MasterConfig, Places
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.volumes.stale_writes import is_written_after, publish_written_copies
 from manor.lithos.log import log
 from manor.lithos.master.threads import in_thread
 from manor.lithos.own_volumes import own_volumes_of
 from manor.lithos.process_config import sandbox_of
-from manor.volumes.stale_writes import is_written_after, publish_written_copies
 
 CHECK_EVERY_S: Final = 15.0
 CPU_SHARE_MAX: Final = 0.01  # large trees are checked less often

@@ -21,15 +21,15 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from manor.databases.engines import memory_of
-from manor.kernel import process
+from manor.host.databases.detection.running import running_servers
+from manor.host.databases.engines import memory_of
+from manor.host.kernel import process
+from manor.host.lithos_files.applied_schedule import APPLIED_SCHEDULE_FILE
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.service_map_file import standby_path
+from manor.host.lithos_files.state import InstanceStatus, Record
 from manor.lithos import events as e
-from manor.lithos.databases.running import running_servers
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.applied_schedule import APPLIED_SCHEDULE_FILE
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.service_map_file import standby_path
-from manor.lithos.formats.state import InstanceStatus, Record
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.volume_sharers import shared_directories
 from manor.lithos.log import log
@@ -44,7 +44,7 @@ from manor.lithos.stores.usage import observe_stores, record_usage
 from manor.lithos.validation.results import DesiredState, Instance
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule import ENTRY_SUFFIX
-from manor.volumes.stores import Store, Succession
+from manor.model.volumes.stores import Store, Succession
 
 SERVER_WITHIN_S: Final = 60.0  # then the service may be ready without one
 _TRIAL_INTERVALS_S: Final = (0.02, 0.25)  # the first and the longest, while a container is held

@@ -11,8 +11,8 @@ from functools import partial
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.switch_request import SOCKET_NAME, SwitchRequest
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.switch_request import SOCKET_NAME, SwitchRequest
 from manor.lithos.master.switching import install_processes
 from manor.lithos.master.threads import in_thread
 

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from manor.config.dialect import LITHOS
+from manor.config.findings import warning_text
 from manor.config.loader import read_bounded
-from manor.findings import warning_text
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.switch_request import SwitchRequest
 from manor.lithos.errors import LithosError
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.switch_request import SwitchRequest
 from manor.lithos.master.bootstrap import require_sandbox
 from manor.lithos.validation.machine_config import Alternate
 from manor.lithos.validation.report import check

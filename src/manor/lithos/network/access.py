@@ -6,9 +6,9 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.dns import Zone
 from manor.lithos.network.routing import Routes, virtual_ip
 from manor.model.network.service_map import Backend, ServiceMap, container_name

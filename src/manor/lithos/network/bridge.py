@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from manor.kernel import namespaces, netlink
+from manor.host.kernel import namespaces, netlink
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.errors import Fatal, StartRefused
-from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.log import log
 from manor.lithos.network import nftables
 from manor.lithos.network.links import INNER_LINK, enable_forwarding, set_container_defaults

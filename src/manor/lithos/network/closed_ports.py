@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterator, Sequence
 from fnmatch import fnmatch
 from typing import Final, NamedTuple
 
-from manor.kernel import netlink
+from manor.host.kernel import netlink
 from manor.lithos.network import host_firewall, nftables
 from manor.lithos.network.ruleset import LINK_PREFIX
 from manor.model.network.status import ClosedPort

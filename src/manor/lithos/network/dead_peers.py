@@ -14,10 +14,10 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import cgroups, namespaces
-from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset_if_unchanged
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
+from manor.host.kernel import cgroups, namespaces
+from manor.host.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset_if_unchanged
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos.log import log
 from manor.lithos.network.routing import node_subnet
 from manor.model.network.service_map import ServiceMap

@@ -14,8 +14,8 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
-from manor.kernel.tcp_sockets import FIN_WAIT2, LISTEN, TIME_WAIT, port_of, read_sockets, tcp_tables
-from manor.lithos.formats.state import Drain, Record
+from manor.host.kernel.tcp_sockets import FIN_WAIT2, LISTEN, TIME_WAIT, port_of, read_sockets, tcp_tables
+from manor.host.lithos_files.state import Drain, Record
 from manor.lithos.network.routing import Routes
 
 READINGS: Final = 2  # the kernel's list can skip an entry while others come and go

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
-from manor.kernel import namespaces
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
+from manor.host.kernel import namespaces
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.forward_rules import iptables_obstacles, nftables_obstacles
 from manor.lithos.network.routing import mirror_address
 

@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import process
-from manor.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.lithos.formats.state import Record
+from manor.host.kernel import process
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.lithos_files.state import Record
 
 MARKER: Final = b"\n# Services, maintained by lithos\n"
 COPIED: Final = "hosts.copied"  # beside `hosts`: its content as the container's own copy last received it

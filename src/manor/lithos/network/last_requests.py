@@ -14,9 +14,9 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.kernel import namespaces, process
-from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset
-from manor.lithos.formats.state import Drain, Record
+from manor.host.kernel import namespaces, process
+from manor.host.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel, reset
+from manor.host.lithos_files.state import Drain, Record
 from manor.lithos.network.draining import Connection, open_connections
 from manor.lithos.network.streams import Stream, read_streams
 from manor.lithos.policies import requests_within_s

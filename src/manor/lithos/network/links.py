@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import namespaces, netlink
+from manor.host.kernel import namespaces, netlink
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.master_config import MasterConfig
 from manor.lithos.log import log
 from manor.lithos.network.routing import gateway_address
 from manor.lithos.network.ruleset import LINK_PREFIX

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from manor.kernel.tcp_sockets import listening_sockets
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.state import Record
+from manor.host.kernel.tcp_sockets import listening_sockets
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.state import Record
 from manor.model.network.expected_ports import ExpectedPorts, ListeningPorts
 from manor.model.network.service_map import Backend, MovedPort, ServiceMap
 

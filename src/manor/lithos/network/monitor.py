@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network import links
 from manor.lithos.network.closed_ports import find_closed_ports
 from manor.lithos.network.forwarding_check import describe_blocked_forwarding, is_forwarding_blocked

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import cgroups
+from manor.host.kernel import cgroups
 from manor.lithos.network import dns
 from manor.lithos.network.resolver import Resolver
 

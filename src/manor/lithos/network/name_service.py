@@ -20,9 +20,9 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import cgroups, namespaces, process
-from manor.kernel.files import write_whole
-from manor.lithos.formats.state import Record
+from manor.host.kernel import cgroups, namespaces, process
+from manor.host.kernel.files import write_whole
+from manor.host.lithos_files.state import Record
 from manor.lithos.network import dns, name_server, resolver
 
 TIMEOUT_S: Final = 30.0

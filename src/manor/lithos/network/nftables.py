@@ -8,8 +8,8 @@ import subprocess
 from typing import Final
 
 from manor.config.program_errors import first_errors
-from manor.kernel import netlink
-from manor.kernel.netlink_messages import receive_messages
+from manor.host.kernel import netlink
+from manor.host.kernel.netlink_messages import receive_messages
 
 NFT_WITHIN_S: Final = 30.0
 

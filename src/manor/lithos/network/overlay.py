@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import netlink, vxlan
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.kernel import netlink, vxlan
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.routing import gateway_address, node_subnet
 from manor.lithos.network.ruleset import LINK_PREFIX, TUNNEL_LINK
 from manor.model.network.service_map import ServiceMap

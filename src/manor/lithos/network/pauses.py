@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.routing import Routes, virtual_ip
 from manor.model.network.pause_state import PauseState, pause_state
 from manor.model.network.service_map import Backend, Pause, Service, ServiceMap

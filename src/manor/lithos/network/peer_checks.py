@@ -11,11 +11,11 @@ import socket
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.config.ports import VERWALTER_PORT
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.routing import node_subnet
 from manor.model.network.service_map import NODE_PORTS, ServiceMap
 from manor.model.network.status import PeerFault
-from manor.ports import VERWALTER_PORT
 
 PEERS_MAX: Final = 3
 CONNECT_TIMEOUT_S: Final = 3.0

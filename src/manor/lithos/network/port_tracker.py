@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
-from manor.lithos.formats.state import Record
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.listeners import read_ports
 from manor.model.network.expected_ports import ListeningPorts
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from manor.kernel.conntrack import Flow
-from manor.lithos.formats.field_types import contains
-from manor.lithos.formats.ingress_ports import IngressPort
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.kernel.conntrack import Flow
+from manor.host.lithos_files.field_types import contains
+from manor.host.lithos_files.ingress_ports import IngressPort
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.network.routing import Endpoint, Frontend, Routes, virtual_ip
 from manor.model.network.service_map import ServiceMap
 from manor.model.network.status import ClosedPort

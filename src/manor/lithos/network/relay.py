@@ -27,10 +27,10 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakValueDictionary
 
-from manor.kernel import cgroups
-from manor.kernel.process import boottime
+from manor.host.kernel import cgroups
+from manor.host.kernel.process import boottime
 from manor.model.ingress.failures import Cause
-from manor.unavailable_page import UNAVAILABLE_PAGE
+from manor.model.ingress.unavailable_page import UNAVAILABLE_PAGE
 
 MODULE: Final = "manor.lithos.network.relay"
 WAITING_MAX: Final = 1_000  # connections for each service

@@ -18,8 +18,8 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import cgroups
-from manor.kernel.files import write_whole
+from manor.host.kernel import cgroups
+from manor.host.kernel.files import write_whole
 from manor.lithos.log import log
 from manor.lithos.network import relay
 from manor.lithos.network.name_service import start_detached

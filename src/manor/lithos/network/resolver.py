@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from manor.kernel import namespaces
+from manor.host.kernel import namespaces
 from manor.lithos.network import dns, nftables
 
 ON_NODE: Final = "node="

@@ -23,16 +23,16 @@ import msgspec
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import ConfigError, load_file
-from manor.kernel import conntrack, netlink, process
-from manor.kernel.files import locked_transient_directory, write_whole
-from manor.kernel.rtnetlink import SCOPE_LINK, Change, change_route
+from manor.host.kernel import conntrack, netlink, process
+from manor.host.kernel.files import locked_transient_directory, write_whole
+from manor.host.kernel.rtnetlink import SCOPE_LINK, Change, change_route
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.ingress_ports import read_ingress_ports
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.service_map_file import read_service_map, standby_path
+from manor.host.lithos_files.state import Record, RecordStore
 from manor.lithos.errors import StartDelayed, StartRefused
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.ingress_ports import read_ingress_ports
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.service_map_file import read_service_map, standby_path
-from manor.lithos.formats.state import Record, RecordStore
 from manor.lithos.log import log
 from manor.lithos.network import dead_peers, host_firewall, links, nftables
 from manor.lithos.network.access import Access, InstanceNames, container_zone, plan_instance_names

@@ -17,10 +17,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from manor.kernel.conntrack import Flow
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig
-from manor.lithos.formats.state import Record
+from manor.host.kernel.conntrack import Flow
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig
+from manor.host.lithos_files.state import Record
 from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.network.service_map import (
     SERVICE_NUMBERS,

@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network.relay import PRIORITY
 from manor.lithos.network.routing import Routes, gateway_address, mirror_address
 

@@ -10,8 +10,8 @@ import contextlib
 import os
 from collections.abc import Iterable
 
-from manor.kernel import process
-from manor.lithos.formats.state import Record
+from manor.host.kernel import process
+from manor.host.lithos_files.state import Record
 from manor.lithos.network.access import Access
 
 

@@ -20,12 +20,12 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import namespaces, process
-from manor.kernel.files import write_whole
-from manor.kernel.packet_tap import Segment, open_post_tap, open_taps, read_segments
-from manor.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.state import Record, RecordStore
+from manor.host.kernel import namespaces, process
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.packet_tap import Segment, open_post_tap, open_taps, read_segments
+from manor.host.kernel.tcp_diagnostics import TcpSocket, list_sockets, open_channel
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.state import Record, RecordStore
 from manor.lithos.log import log
 
 _FILE: Final = "streams.json"  # among a container's files, so that it outlasts the supervisor

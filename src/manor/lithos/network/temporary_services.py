@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.ingress_ports import IngressPort
+from manor.host.lithos_files.ingress_ports import IngressPort
 from manor.model.network.service_map import ServiceMap
 
 LIFETIME_S: Final = 600

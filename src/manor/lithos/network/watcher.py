@@ -12,13 +12,13 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import inotify, process
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel import inotify, process
+from manor.host.kernel.timed_wait import wait_at_most
+from manor.host.lithos_files.field_types import InstanceName
+from manor.host.lithos_files.master_config import MasterConfig, Places
+from manor.host.lithos_files.service_map_file import standby_path
+from manor.host.lithos_files.state import Drain, InstanceStatus, Record
 from manor.lithos.events import Closed
-from manor.lithos.formats.field_types import InstanceName
-from manor.lithos.formats.master_config import MasterConfig, Places
-from manor.lithos.formats.service_map_file import standby_path
-from manor.lithos.formats.state import Drain, InstanceStatus, Record
 from manor.lithos.log import log
 from manor.lithos.network import nftables
 from manor.lithos.network.draining import DrainProgress

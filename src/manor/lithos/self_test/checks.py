@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.kernel import namespaces, netlink
-from manor.kernel.files import closing_fd
-from manor.lithos.formats.master_config import MasterConfig
+from manor.host.kernel import namespaces, netlink
+from manor.host.kernel.files import closing_fd
+from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network import dns
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED
 from manor.lithos.network.resolver import UPSTREAM_TIMEOUT_S

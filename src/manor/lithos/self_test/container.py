@@ -14,13 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.kernel.files import closing_fd, remove_tree
+from manor.host.kernel.files import closing_fd, remove_tree
+from manor.host.lithos_files.container import ContainerConfig, DataVolume, Readonly, Statedir
+from manor.host.lithos_files.field_types import InstanceName, Span
+from manor.host.lithos_files.processes import ProcessEntry
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import RecordStore
 from manor.lithos.errors import StartRefused
-from manor.lithos.formats.container import ContainerConfig, DataVolume, Readonly, Statedir
-from manor.lithos.formats.field_types import InstanceName, Span
-from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import RecordStore
 from manor.lithos.instance.data_volumes import NOBODY
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.image_layers import drop_layers

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from manor.lithos.formats.field_types import COMMAND_PREFIX
+from manor.host.lithos_files.field_types import COMMAND_PREFIX
 from manor.model.network.service_map import ClusterNode, ServiceMap
 
 SANDBOX: Final = "_self-test"

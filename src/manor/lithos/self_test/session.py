@@ -16,13 +16,13 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.container.launch import LaunchFailed
-from manor.kernel import process
-from manor.kernel.files import locked_transient_directory, remove_tree
-from manor.kernel.watchdog import undoing
+from manor.host.container.launch import LaunchFailed
+from manor.host.kernel import process
+from manor.host.kernel.files import locked_transient_directory, remove_tree
+from manor.host.kernel.watchdog import undoing
+from manor.host.lithos_files.ingress_ports import IngressPort
+from manor.host.lithos_files.state import RecordStore, read_status
 from manor.lithos.errors import Fatal, StartRefused
-from manor.lithos.formats.ingress_ports import IngressPort
-from manor.lithos.formats.state import RecordStore, read_status
 from manor.lithos.instance.host import Host
 from manor.lithos.network import links
 from manor.lithos.network.router import Router

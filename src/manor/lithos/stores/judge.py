@@ -7,8 +7,8 @@ import os
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
-from manor.databases.engines import memory_of
-from manor.lithos.databases.running import RunningServer
+from manor.host.databases.detection.running import RunningServer
+from manor.host.databases.engines import memory_of
 from manor.lithos.stores.ledger import Expected, Trial
 from manor.lithos.stores.snapshots import SnapshotReads
 from manor.lithos.stores.trial import is_left_behind, loads_data

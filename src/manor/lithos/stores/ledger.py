@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from manor.databases.files import Content
-from manor.kernel.files import write_whole
+from manor.host.databases.files import Content
+from manor.host.kernel.files import write_whole
 from manor.lithos.validation.results import HostPath
-from manor.volumes.stores import Store
+from manor.model.volumes.stores import Store
 
 _UNUSED_MAX: Final = 100
 

@@ -8,15 +8,15 @@ import posixpath
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from manor.lithos.databases.commands import Command
-from manor.lithos.formats.container import DataVolume, Persistent
-from manor.lithos.formats.state import Record
+from manor.host.databases.detection.commands import Command
+from manor.host.lithos_files.container import DataVolume, Persistent
+from manor.host.lithos_files.state import Record
 from manor.lithos.instance.database_claims import describe_writer
 from manor.lithos.stores.ledger import Expected, Ledger, Trial, Usage
 from manor.lithos.stores.trial import find_data, is_within, open_trial
 from manor.lithos.validation.results import HostPath, Instance
 from manor.model.network.service_map import ServiceMap
-from manor.volumes.stores import Store, Succession
+from manor.model.volumes.stores import Store, Succession
 
 
 def config_digest(record: Record) -> str:

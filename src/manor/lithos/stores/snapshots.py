@@ -9,9 +9,9 @@ import contextlib
 import os
 from pathlib import Path
 
-from manor.databases.files import KEPT_SUFFIX
-from manor.kernel import inotify
-from manor.kernel.live_tree import opened_path
+from manor.host.databases.files import KEPT_SUFFIX
+from manor.host.kernel import inotify
+from manor.host.kernel.live_tree import opened_path
 
 
 class SnapshotReads:

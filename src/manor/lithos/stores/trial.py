@@ -15,15 +15,15 @@ import os
 import posixpath
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from manor.databases.engines import SERVERS, memory_of, servers_named
-from manor.databases.files import Content, opened_directory
-from manor.databases.sources import Source, current_contents, find_miss
-from manor.databases.survey import read_contents, survey
-from manor.lithos.databases.running import RunningServer
+from manor.host.databases.detection.running import RunningServer
+from manor.host.databases.engines import SERVERS, memory_of, servers_named
+from manor.host.databases.files import Content, opened_directory
+from manor.host.databases.sources import Source, current_contents, find_miss
+from manor.host.databases.survey import read_contents, survey
 from manor.lithos.stores import snapshots
 from manor.lithos.stores.ledger import Existing, Expected, Ledger, Trial
 from manor.lithos.validation.results import HostPath
-from manor.volumes.stores import Store
+from manor.model.volumes.stores import Store
 
 
 def find_data(store: Store, unused: Collection[str]) -> Content | None:

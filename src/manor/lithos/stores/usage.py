@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Mapping, Sequence
 
-from manor.databases.engines import memory_of, servers_named
-from manor.databases.survey import read_contents
-from manor.lithos.databases.running import RunningServer
+from manor.host.databases.detection.running import RunningServer
+from manor.host.databases.engines import memory_of, servers_named
+from manor.host.databases.survey import read_contents
 from manor.lithos.stores.ledger import Ledger, Usage
-from manor.volumes.stores import Store
+from manor.model.volumes.stores import Store
 
 
 def observe_stores(servers: Iterable[RunningServer], mounts: Mapping[str, str]) -> list[Store]:

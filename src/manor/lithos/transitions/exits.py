@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
+from manor.host.lithos_files.state import Ending, Life
 from manor.lithos import events as e
 from manor.lithos.events import Actions
-from manor.lithos.formats.state import Ending, Life
 from manor.lithos.policies import is_restarted
 from manor.lithos.slots import STOPPING_PHASES, Phase, Slot, Step, changed, counts_as_failure
 from manor.lithos.transitions import readiness

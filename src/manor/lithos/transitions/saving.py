@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.host.lithos_files.state import PendingHooks
 from manor.lithos import events as e
 from manor.lithos.events import Actions
-from manor.lithos.formats.state import PendingHooks
 from manor.lithos.slots import Phase, Slot, Step, changed
 from manor.lithos.transitions import stopping
 

@@ -8,10 +8,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.host.lithos_files.output import log_of
+from manor.host.lithos_files.state import PendingHooks, Record
 from manor.lithos import events as e
 from manor.lithos.events import Actions
-from manor.lithos.formats.output import log_of
-from manor.lithos.formats.state import PendingHooks, Record
 from manor.lithos.slots import Phase, Slot, Step, changed
 from manor.lithos.transitions import readiness
 from manor.lithos.validation.results import Instance

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from manor.host.lithos_files.state import Drain, Record
 from manor.lithos import events as e
 from manor.lithos import hooks
 from manor.lithos.events import Actions
-from manor.lithos.formats.state import Drain, Record
 from manor.lithos.policies import REQUESTS_WITHIN_S, TRANSFERS_WITHIN_S
 from manor.lithos.slots import Slot, Step, changed
 

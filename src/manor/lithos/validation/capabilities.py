@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from manor.container.plan import CAPABILITIES
+from manor.host.container.plan import CAPABILITIES
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 
 USEFUL_EXTRAS: Final = frozenset({"DAC_READ_SEARCH", "SYS_PTRACE"})

@@ -12,12 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.container.launch import open_source
-from manor.delivery.errors import ImageMalformed
-from manor.delivery.layers import locate, missing_layers, read_layer_file
-from manor.kernel.process import kernel_version
-from manor.kernel.rooted_paths import open_inside, stat_inside
-from manor.lithos.formats.container import (
+from manor.host.container.launch import open_source
+from manor.host.kernel.process import kernel_version
+from manor.host.kernel.rooted_paths import open_inside, stat_inside
+from manor.host.lithos_files.container import (
     DataVolume,
     ImagePath,
     Persistent,
@@ -26,9 +24,11 @@ from manor.lithos.formats.container import (
     Tmpfs,
     reserved_mount_point,
 )
-from manor.lithos.formats.field_types import normal
+from manor.host.lithos_files.field_types import normal
+from manor.images.layers import locate, missing_layers, read_layer_file
 from manor.lithos.validation.results import ConfigIssue, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
+from manor.model.delivery_errors import ImageMalformed
 
 NEEDED_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
 _TOP_DIRECTORIES: Final = frozenset((*NEEDED_DIRECTORIES, "/etc"))

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from manor.config.errors import Position
 from manor.config.loader import ConfigError, Document, Problem
+from manor.host.lithos_files.container import ContainerConfig
+from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName, is_below, normal
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.processes import ProcessEntry, ProcessesConfig, entry_of_instance
+from manor.host.lithos_files.sandbox import SandboxConfig
+from manor.host.lithos_files.state import Record
 from manor.lithos import process_config
-from manor.lithos.formats.container import ContainerConfig
-from manor.lithos.formats.field_types import COMMAND_PREFIX, InstanceName, is_below, normal
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.processes import ProcessEntry, ProcessesConfig, entry_of_instance
-from manor.lithos.formats.sandbox import SandboxConfig
-from manor.lithos.formats.state import Record
 from manor.lithos.validation.resolve import full_name, has_secrets, image_name_problem, resolve_instance
 from manor.lithos.validation.results import Broken, ConfigIssue, DesiredState, Instance, LayerPools, SourceFile
 from manor.lithos.validation.sandbox_changes import start_time_settings

@@ -6,9 +6,9 @@ import ipaddress
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from manor.lithos.formats.container import SYSTEMD_VARIABLES, ContainerConfig, TcpPort, TcpPortVariable
-from manor.lithos.formats.field_types import contains, shown
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.lithos_files.container import SYSTEMD_VARIABLES, ContainerConfig, TcpPort, TcpPortVariable
+from manor.host.lithos_files.field_types import contains, shown
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.validation.results import Address, ConfigIssue, Port, container, processes
 from manor.lithos.validation.variables import AT_SIGN, references
 

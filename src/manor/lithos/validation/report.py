@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.loader import ConfigError, Problem
-from manor.container import seccomp
-from manor.container.launch import BWRAP, INIT
+from manor.host.container import seccomp
+from manor.host.container.launch import BWRAP, INIT
+from manor.host.lithos_files.master_config import Places
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos import process_config
 from manor.lithos.errors import Fatal, NotFound
-from manor.lithos.formats.master_config import Places
-from manor.lithos.formats.sandbox import SandboxConfig
 from manor.lithos.validation.image import image_findings
 from manor.lithos.validation.machine_config import (
     Alternate,

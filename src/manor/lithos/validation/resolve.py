@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.sysctls import is_network_sysctl
-from manor.lithos.formats.container import (
+from manor.host.kernel.sysctls import is_network_sysctl
+from manor.host.lithos_files.container import (
     ContainerConfig,
     DataVolume,
     ImagePath,
@@ -22,7 +22,7 @@ from manor.lithos.formats.container import (
     Secrets,
     capability_names,
 )
-from manor.lithos.formats.field_types import (
+from manor.host.lithos_files.field_types import (
     COMMAND_PREFIX,
     ID_MAX,
     IdMapEntry,
@@ -34,8 +34,8 @@ from manor.lithos.formats.field_types import (
     normal,
     shown,
 )
-from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.formats.sandbox import OWN_IDS_COUNT, SandboxConfig
+from manor.host.lithos_files.processes import ProcessEntry
+from manor.host.lithos_files.sandbox import OWN_IDS_COUNT, SandboxConfig
 from manor.lithos.validation import variables
 from manor.lithos.validation.ports import descriptor_findings, is_port, ports
 from manor.lithos.validation.results import (

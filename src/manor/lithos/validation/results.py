@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec import Struct
 
-from manor.kernel.id_map import IdMap, to_outside
-from manor.lithos.formats.container import ContainerConfig, DataVolume, Persistent, Probe, Volume, capability_names
-from manor.lithos.formats.field_types import InstanceName, OptionPath
-from manor.lithos.formats.processes import ProcessEntry
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.kernel.id_map import IdMap, to_outside
+from manor.host.lithos_files.container import ContainerConfig, DataVolume, Persistent, Probe, Volume, capability_names
+from manor.host.lithos_files.field_types import InstanceName, OptionPath
+from manor.host.lithos_files.processes import ProcessEntry
+from manor.host.lithos_files.sandbox import SandboxConfig
 
 # Docker's default set without MKNOD.
 OWN_ROOT_CAPABILITIES: Final = (

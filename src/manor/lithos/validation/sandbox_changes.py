@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from manor.lithos.formats.container import DataVolume, Persistent, Readonly
+from manor.host.lithos_files.container import DataVolume, Persistent, Readonly
 from manor.lithos.validation.results import Instance
 
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from manor.lithos.formats.bound_secrets import bind_secret
-from manor.lithos.formats.container import ContainerConfig, Secret, SecretFile, Secrets
-from manor.lithos.formats.field_types import OptionPath
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.lithos_files.bound_secrets import bind_secret
+from manor.host.lithos_files.container import ContainerConfig, Secret, SecretFile, Secrets
+from manor.host.lithos_files.field_types import OptionPath
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.validation.resolve import has_secrets
 from manor.lithos.validation.results import ConfigIssue, container, sandbox
 

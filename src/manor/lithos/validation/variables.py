@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
-from manor.lithos.formats.container import (
+from manor.host.lithos_files.container import (
     PID_VARIABLE,
     ChoiceVariable,
     ContainerConfig,
@@ -15,7 +15,7 @@ from manor.lithos.formats.container import (
     TcpPortVariable,
     VariableType,
 )
-from manor.lithos.formats.field_types import OptionPath
+from manor.host.lithos_files.field_types import OptionPath
 from manor.lithos.validation.results import ConfigIssue, container, processes
 
 REFERENCE: Final = re.compile(r"@\{([^}]*)\}")

@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
-from manor.kernel.id_map import IdNotMapped, to_outside
-from manor.lithos.formats.container import (
+from manor.host.kernel.id_map import IdNotMapped, to_outside
+from manor.host.lithos_files.container import (
     ContainerConfig,
     DataVolume,
     ImagePath,
@@ -23,8 +23,8 @@ from manor.lithos.formats.container import (
     Statedir,
     Volume,
 )
-from manor.lithos.formats.field_types import InstanceName, is_below, normal
-from manor.lithos.formats.sandbox import SandboxConfig
+from manor.host.lithos_files.field_types import InstanceName, is_below, normal
+from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.lithos.validation.results import (
     AnonymousVolume,
     ConfigIssue,

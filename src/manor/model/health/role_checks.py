@@ -18,7 +18,7 @@ from manor.model.views.compose import is_compose_project
 from manor.model.views.held_services import has_startable_data
 from manor.model.views.protection import find_live_nodes, protection_of
 from manor.model.volume_wait import VolumeCause, VolumeWait
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.pin import VolumePin
 
 START_GRACE_MS: Final = 30_000
 STUCK_AFTER_MS: Final = 600_000

@@ -11,7 +11,7 @@ from manor.model.health.snapshot import HealthSnapshot
 from manor.model.names import name_nodes
 from manor.model.responses import Kind, Problem
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
-from manor.volumes.replication import PoolHealth
+from manor.model.volumes.replication import PoolHealth
 
 _STATUS: Final = ("manor", "storage", "status")
 _FULL_WARNING_PERCENT: Final = 85

@@ -1,1 +1,1 @@
-"""What the ingress is to serve, and what it reports. `verwalter/ingress/` runs it. Start with `routes.py`."""
+"""What the ingress is to serve, and what it reports. `ingress/` runs it. Start with `routes.py`."""

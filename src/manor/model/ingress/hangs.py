@@ -1,4 +1,4 @@
-"""Decide whether a service hangs. No I/O: `verwalter/ingress/probes.py` sends the probes.
+"""Decide whether a service hangs. No I/O: `ingress/probes.py` sends the probes.
 
 Clients that wait or give up prove nothing: they may be long polls, impatient or hostile. They only make the ingress
 probe the service with a request of its own, for the shortest path that has been responding promptly, usually `/`.

@@ -1,4 +1,4 @@
-"""The lines of nginx's access log, as requests. `verwalter/ingress/upstreams.py` defines their format."""
+"""The lines of nginx's access log, as requests. `ingress/upstreams.py` defines their format."""
 
 from __future__ import annotations
 

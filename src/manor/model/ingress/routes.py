@@ -10,13 +10,13 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.config.units import Check
 from manor.model.allowances import Allowances
 from manor.model.ingress.route_options import DOMAIN_PATTERN, DeclaredRoute, RouteOptions, Scheme
 from manor.model.ingress.sticky_cookie import StickyCookie
 from manor.model.network.service_map import HOST_NAME, NODE_PORTS, parse_service_port
 from manor.model.schedule import found_at
-from manor.ports import CANTAL_PORT, VERWALTER_PORT
 
 HTTP_PORTS: Final = (80, 443)
 ROUTES_PER_DAEMON_MAX: Final = 256

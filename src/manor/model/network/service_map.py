@@ -14,7 +14,7 @@ import msgspec
 from manor.model.data_observation import DataRequest
 from manor.model.names import PLAIN_NAME
 from manor.model.network.expected_ports import ExpectedPorts
-from manor.volumes.stores import Succession
+from manor.model.volumes.stores import Succession
 
 SERVICE_NUMBERS: Final = range(1, 65_535)  # offsets into `service-addresses`, a /16
 NODE_PORTS: Final = range(61_001, 65_536)  # above Linux's ephemeral ports and those of mosh

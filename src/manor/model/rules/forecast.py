@@ -9,7 +9,7 @@ from manor.model.release import ReleaseSpec
 from manor.model.role_state import RoleState, Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.versions import Versions
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.pin import VolumePin
 
 
 def role_without_nodes(

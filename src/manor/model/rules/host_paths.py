@@ -11,7 +11,7 @@ from pathlib import PurePosixPath
 
 from manor.model.declaration import PerNode
 from manor.model.rules.role import RoleRound
-from manor.volumes.mounts import HOST, paths_overlap
+from manor.model.volumes.mounts import HOST, paths_overlap
 
 
 def host_paths(role: RoleRound, service: str) -> set[PurePosixPath]:

@@ -31,7 +31,7 @@ from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import hosts_of_sharers, pin_written_volumes, placement_for
 from manor.model.rules.volume_groups import is_replicated, local_hosts, setups_of, volume_groups, why_cannot_run
-from manor.volumes.pin import State, VolumePin
+from manor.model.volumes.pin import State, VolumePin
 
 CONFIRM_EVERY_MS: Final = 500
 

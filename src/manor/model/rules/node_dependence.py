@@ -16,7 +16,7 @@ from manor.model.rules.nodes import Node
 from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of, why_cannot_run
-from manor.volumes.mounts import NETWORK_ANCHOR_SUFFIX
+from manor.model.volumes.mounts import NETWORK_ANCHOR_SUFFIX
 
 
 class Move(NamedTuple):

@@ -25,9 +25,9 @@ from manor.model.reports import (
 )
 from manor.model.role_state import Mode
 from manor.model.schedule import ENTRY_SUFFIX
-from manor.volumes.operation import Progress
-from manor.volumes.pin import ContinuousBackup, OffSiteBackup
-from manor.volumes.replication import StorageReport
+from manor.model.volumes.operation import Progress
+from manor.model.volumes.pin import ContinuousBackup, OffSiteBackup
+from manor.model.volumes.replication import StorageReport
 
 if TYPE_CHECKING:
     from manor.model.round_input import InputNode

@@ -19,7 +19,7 @@ from manor.model.rules.compose_names import is_compose_service
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
 from manor.model.versions import Versions
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.pin import VolumePin
 
 # After a crash, an instance counts as available only at the end of a stabilization window, which grows with restarts.
 _WINDOW_PER_RESTART_MS: Final = 3_000

@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable
 from manor.model.declaration import PerNode
 from manor.model.role_state import Setup
 from manor.model.rules.role import RoleRound
-from manor.volumes.pin import VolumePin
-from manor.volumes.policy.placement import Placement
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.policy.placement import Placement
 
 
 def binding_volumes(role: RoleRound, setup: Setup) -> list[str]:

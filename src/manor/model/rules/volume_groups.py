@@ -11,9 +11,9 @@ from manor.model.rules.host_paths import describe_homes, home_nodes
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.volumes.mounts import unpinned_volumes
-from manor.volumes.pin import State
-from manor.volumes.policy import placement
+from manor.model.volumes.mounts import unpinned_volumes
+from manor.model.volumes.pin import State
+from manor.model.volumes.policy import placement
 
 
 def pinned_hosts(role: RoleRound) -> dict[str, str]:

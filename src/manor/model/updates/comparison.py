@@ -13,7 +13,7 @@ from manor.model.role_state import LeftData, Update
 from manor.model.rules.pacing import writable_in_slot
 from manor.model.rules.role import RoleRound
 from manor.model.updates.decision import Data
-from manor.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX
+from manor.model.volumes.mounts import HOST, NETWORK_ANCHOR_SUFFIX
 
 
 class DataState(NamedTuple):

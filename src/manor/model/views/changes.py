@@ -7,8 +7,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from manor.delivery.origin import origin_of
-from manor.delivery.project_section import PROJECT_KEY, read_project_section
+from manor.model.origin import origin_of
+from manor.model.project_section import PROJECT_KEY, read_project_section
 from manor.model.schedule import found_at
 from manor.model.views.compose import SOURCE_KEY, compose_key
 

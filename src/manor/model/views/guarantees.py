@@ -17,8 +17,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from manor.config.errors import ConfigError
-from manor.delivery.project_section import ProjectSection
 from manor.model.declaration import holds
+from manor.model.project_section import ProjectSection
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo
 from manor.model.rules import pacing
@@ -32,8 +32,8 @@ from manor.model.updates.data import find_data_sign
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
 from manor.model.updates.settings import describe_veto, find_setting, watch_settings
 from manor.model.views.protection import describe_disk_loss, find_live_nodes
-from manor.volumes.mounts import ServiceMounts
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.mounts import ServiceMounts
+from manor.model.volumes.pin import VolumePin
 
 STOP_FIRST: Final = "`deploy: { update_config: { order: stop-first } }`"
 _START_FIRST: Final = "`deploy: { update_config: { order: start-first } }`"

@@ -10,7 +10,7 @@ import msgspec
 from manor.model.role_state import RoleState
 from manor.model.schedule import ENTRY_SUFFIX
 from manor.model.schedule_parts import Schedule
-from manor.volumes.operation import running_on
+from manor.model.volumes.operation import running_on
 
 
 def why_unwanted(schedule: Schedule, node: str, instance: str, *, writes_to_host: bool) -> str | None:

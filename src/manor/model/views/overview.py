@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from manor.delivery.origin import Origin
+from manor.model.origin import Origin
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import CertificateInfo, RoleInfo
 from manor.model.schedule_parts import Schedule
@@ -16,7 +16,7 @@ from manor.model.views.guarantees import ClusterFacts, Guarantee, find_guarantee
 from manor.model.views.releases import ReleaseInfo, list_releases
 from manor.model.views.services import ClusterServices, ServiceStatus
 from manor.model.views.volumes import VolumeInfo, take_inventory
-from manor.volumes.node_copies import shared_name
+from manor.model.volumes.node_copies import shared_name
 
 
 class Endpoint(msgspec.Struct, kw_only=True):

@@ -11,8 +11,8 @@ from msgspec import Struct
 
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
-from manor.volumes.node_copies import copy_on
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.node_copies import copy_on
+from manor.model.volumes.pin import VolumePin
 
 
 class ProtectionLevel(StrEnum):

@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from manor.delivery.origin import Origin
+from manor.model.origin import Origin
 from manor.model.responses import RoleInfo
 from manor.model.role_state import RoleState
 from manor.model.verdict import Verdict

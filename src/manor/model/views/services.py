@@ -16,7 +16,7 @@ from manor.model.schedule import ENTRY_SUFFIX
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles, list_instances
 from manor.model.views.runs import RunInfo, list_runs
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.pin import VolumePin
 
 ServiceState = Literal[
     "running", "starting", "failing", "unplaced", "unknown", "stopping", "stopped", "completed", "job"

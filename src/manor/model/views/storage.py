@@ -8,8 +8,8 @@ import msgspec
 
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import DeclaredVolume, Schedule
-from manor.volumes.pin import VolumePin
-from manor.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport, format_capacity
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport, format_capacity
 
 
 class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,14 +6,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
-from manor.delivery.project_section import MountRecord
+from manor.model.project_section import MountRecord
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.protection import Protection, ProtectionLevel, find_live_nodes, protection_of
-from manor.volumes.node_copies import node_of_copy, shared_name
-from manor.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
-from manor.volumes.replication import Stage
-from manor.volumes.status import Observation, VolumeStatus
+from manor.model.volumes.node_copies import node_of_copy, shared_name
+from manor.model.volumes.pin import OffSiteBackup, RestorableSpan, SavedCopy, State, StoredBackup, VolumePin
+from manor.model.volumes.replication import Stage
+from manor.model.volumes.status import Observation, VolumeStatus
 
 
 @dataclass

@@ -22,7 +22,7 @@ from typing import Any, BinaryIO, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel import mounts
+from manor.host.kernel import mounts
 from manor.vagga.activity import Activity
 from manor.vagga.build.cache_keys import RecipeStep, Versions, digest
 from manor.vagga.build.copied_layers import CopiedLayers

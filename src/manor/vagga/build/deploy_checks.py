@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import rooted_paths
+from manor.host.kernel import rooted_paths
 from manor.vagga.image_store.file_index import Entry, read_entries
 from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.store import Image, Store
@@ -49,7 +49,7 @@ def find_warnings(store: Store, image: Image) -> Iterator[str]:
 
 def _config_warnings(root: Path, config: str) -> Iterator[str]:
     from manor.config.errors import ConfigError
-    from manor.lithos.formats.container_file import read_container
+    from manor.host.lithos_files.container_file import read_container
 
     try:
         value = read_container(root, config).value

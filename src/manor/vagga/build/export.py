@@ -19,7 +19,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import UsageError, cleanup_on_signal
 from manor.vagga.image_store.layers import walk_files

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from manor.config.errors import ManorError, visible
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, notice, warn
 from manor.vagga.id_ranges import Maps, maps_for

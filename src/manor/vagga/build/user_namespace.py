@@ -21,8 +21,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel import mounts, namespaces, process
-from manor.kernel.user_namespaces import write_maps
+from manor.host.kernel import mounts, namespaces, process
+from manor.host.kernel.user_namespaces import write_maps
 from manor.vagga.errors import PreparationError, WorkerFailed, describe_os_error
 from manor.vagga.id_ranges import Maps
 

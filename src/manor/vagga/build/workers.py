@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel import process
+from manor.host.kernel import process
 from manor.vagga.build.progress import Progress
 from manor.vagga.build.user_namespace import start_child
 from manor.vagga.errors import (

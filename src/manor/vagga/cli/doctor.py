@@ -13,15 +13,15 @@ from typing import Final
 
 import msgspec
 
-from manor import findings
+from manor.config import findings
 from manor.config.errors import ManorError
-from manor.container.launch import BWRAP, INIT, LaunchFailed, LaunchOptions, launch
-from manor.container.plan import Plan
-from manor.container.requirements import KERNEL_LEAST, bubblewrap_problem
-from manor.findings import Severity
-from manor.kernel import mounts
-from manor.kernel.files import remove_tree
-from manor.kernel.process import kernel_version
+from manor.config.findings import Severity
+from manor.host.container.launch import BWRAP, INIT, LaunchFailed, LaunchOptions, launch
+from manor.host.container.plan import Plan
+from manor.host.container.requirements import KERNEL_LEAST, bubblewrap_problem
+from manor.host.kernel import mounts
+from manor.host.kernel.files import remove_tree
+from manor.host.kernel.process import kernel_version
 from manor.vagga.build.garbage_collection import ALL_IDS
 from manor.vagga.build.user_namespace import run_in_user_namespace
 from manor.vagga.errors import PreparationError, cleanup_on_signal, describe_os_error

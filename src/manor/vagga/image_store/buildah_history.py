@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.store import refuse_link
 
 BUILDS_KEPT: Final = 2

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.kernel.files import remove_tree, write_whole
+from manor.host.kernel.files import remove_tree, write_whole
 from manor.vagga.image_store.store import refuse_link
 
 COMMITTED: Final = "committed"  # where buildah leaves the archive of each layer that it commits

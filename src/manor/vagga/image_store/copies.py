@@ -12,7 +12,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.file_index import Entry, read_entries
 from manor.vagga.image_store.layers import OPAQUE, indexed_attributes
 from manor.vagga.image_store.store import Store

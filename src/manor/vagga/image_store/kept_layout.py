@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.vagga.image_store.oci_layout import BLOBS, link_image, substitute_layers
 from manor.vagga.image_store.store import refuse_link
 

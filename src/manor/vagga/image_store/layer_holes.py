@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.holes import has_holes, is_zeros
+from manor.host.kernel.holes import has_holes, is_zeros
 
 RUN_BYTES: Final = 8 << 20  # shorter runs of zeros may be overlooked
 PROBE_BYTES: Final = 1 << 16

@@ -22,9 +22,9 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel import process, rooted_paths
-from manor.kernel.files import remove_tree, write_whole
-from manor.kernel.holes import copy_content, sha256_of
+from manor.host.kernel import process, rooted_paths
+from manor.host.kernel.files import remove_tree, write_whole
+from manor.host.kernel.holes import copy_content, sha256_of
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.file_index import Entry, identity_of, is_checkout_time, read_entries, unescape
 from manor.vagga.image_store.sparse import stored_size

@@ -79,7 +79,7 @@ def _can_hold_images(directory: Path) -> bool:
     """Return whether builds work on this file system. In a CI job's container, often only the checkout's does."""
     if sys.platform != "linux":  # a node builds, and the store has only descriptions of the images
         return True
-    from manor.kernel.mounts import read_mounts
+    from manor.host.kernel.mounts import read_mounts
 
     above = [mount for mount in read_mounts() if directory.is_relative_to(mount.target)]
     mount = max(reversed(above), key=lambda mount: len(mount.target), default=None)

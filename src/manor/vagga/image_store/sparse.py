@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from manor.kernel.holes import has_holes
+from manor.host.kernel.holes import has_holes
 
 
 def stored_size(status: os.stat_result) -> int:

@@ -22,8 +22,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from manor.kernel.file_systems import sync_file_system
-from manor.kernel.files import UNFINISHED, remove_tree, write_whole
+from manor.host.kernel.file_systems import sync_file_system
+from manor.host.kernel.files import UNFINISHED, remove_tree, write_whole
 from manor.vagga.errors import PreparationError, notice
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.location import record_project, store_below
@@ -31,7 +31,7 @@ from manor.vagga.settings import user_file
 from manor.vagga.warm_start.plan_cache import cache_directory
 
 if TYPE_CHECKING:
-    from manor.container.plan import Mount, Source
+    from manor.host.container.plan import Mount, Source
 
 SHORT: Final = 8  # digits of a version or identity shown to users
 SHARED_LAYER: Final = "shared.layer"  # in place of a container's name; see `shared_layers.py`

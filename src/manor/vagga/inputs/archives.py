@@ -23,9 +23,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Final, Self, cast
 
-from manor.kernel import rooted_paths
-from manor.kernel.files import remove_tree
-from manor.kernel.holes import write_sparse
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import remove_tree
+from manor.host.kernel.holes import write_sparse
 from manor.vagga.errors import PreparationError, warn
 
 ATTRIBUTE: Final = "SCHILY.xattr."

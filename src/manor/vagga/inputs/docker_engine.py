@@ -21,8 +21,8 @@ from typing import IO, Any, Final
 import msgspec
 
 from manor.config.program_errors import without_middle
-from manor.kernel.files import remove_tree
-from manor.kernel.holes import write_sparse
+from manor.host.kernel.files import remove_tree
+from manor.host.kernel.holes import write_sparse
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet, warn
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.layer_holes import dig_holes

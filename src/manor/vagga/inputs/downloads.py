@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from manor.config.program_errors import error_lines
-from manor.kernel.files import remove_tree, write_whole
+from manor.host.kernel.files import remove_tree, write_whole
 from manor.vagga.builder_choice import BuilderKind, choose_builder, docker_is_reachable, requested_builder
 from manor.vagga.errors import PreparationError, describe_failure, is_quiet, notice, warn
 from manor.vagga.image_store.kept_layout import KeptLayout

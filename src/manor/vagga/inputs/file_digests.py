@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from manor.config.files import decode_text
-from manor.kernel import rooted_paths
-from manor.kernel.holes import sha256_of
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.holes import sha256_of
 from manor.vagga.errors import ConfigurationError, PreparationError, UnknownVersion
 from manor.vagga.inputs.file_selection import FileFilter, Selection, parse_rules
 from manor.vagga.warm_start.plan_cache import SETTLED_NS, cache_directory, save_in_cache, state, unchanged

@@ -6,9 +6,9 @@ import os
 from pathlib import Path
 from typing import Final
 
-from manor.container.plan import Mount
-from manor.kernel import rooted_paths
-from manor.kernel.files import write_whole
+from manor.host.container.plan import Mount
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.store import Store
 
 REPOSITORY: Final = "/run/vagga-git"

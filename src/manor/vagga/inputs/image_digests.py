@@ -14,7 +14,7 @@ from typing import Annotated, Final
 import msgspec
 
 from manor.config.units import Pattern
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 
 PULLED_FILE: Final = "pulled.json"
 DIGEST_FILE: Final = "registry-digest"  # in an image whose manifest is not the registry's

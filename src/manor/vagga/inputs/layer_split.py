@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.holes import CHUNK_BYTES
+from manor.host.kernel.holes import CHUNK_BYTES
 from manor.vagga.inputs.archives import ATTRIBUTE, WHITEOUT, list_members
 
 DEPENDENCIES_MIN: Final = 1000

@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.store import Store, in_cache, refuse_link
 
 BUILDS_KEPT: Final = 2  # so that going back to the previous tag pulls nothing

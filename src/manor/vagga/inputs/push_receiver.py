@@ -25,8 +25,8 @@ from typing import IO, Final, cast
 
 import msgspec
 
-from manor.kernel.files import write_whole
-from manor.kernel.holes import CHUNK_BYTES, write_sparse
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.holes import CHUNK_BYTES, write_sparse
 from manor.vagga.image_store.kept_layout import KeptLayout
 from manor.vagga.image_store.store import refuse_link
 

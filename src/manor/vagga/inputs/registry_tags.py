@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel.files import write_whole
-from manor.kernel.threads import preload_msgspec_types
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.threads import preload_msgspec_types
 from manor.vagga.builder_choice import has_buildx
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.platforms import host_architecture

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Prot
 import msgspec
 
 from manor.config.units import Mode, Pattern, Range, Size
-from manor.container.plan import Mount, Source
+from manor.host.container.plan import Mount, Source
 from manor.vagga.inputs.path_rules import InsidePath, ProjectPath
 from manor.vagga.steps.step import Problems
 

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from manor.kernel import namespaces, netlink
+from manor.host.kernel import namespaces, netlink
 from manor.vagga.build.user_namespace import CallParent, run_in_user_namespace
 from manor.vagga.id_ranges import Maps
 from manor.vagga.project.config import BRIDGE, NETWORK

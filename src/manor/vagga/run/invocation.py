@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from manor.container.launch import LaunchFailed
+from manor.host.container.launch import LaunchFailed
 from manor.vagga.errors import PreparationError, SetupError
 from manor.vagga.project.config import Command
 from manor.vagga.redaction import redact_urls

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
-from manor.container.launch import INIT, LaunchOptions
-from manor.container.plan import Plan
-from manor.kernel.files import remove_tree
-from manor.shell import shell_script
+from manor.host.container.launch import INIT, LaunchOptions
+from manor.host.container.plan import Plan
+from manor.host.kernel.files import remove_tree
+from manor.host.shell import shell_script
 from manor.vagga.errors import PreparationError
 from manor.vagga.id_ranges import Maps
 from manor.vagga.project.config import Command

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
-from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan, Source
-from manor.container.seccomp import NO_TYPING, filter_file
-from manor.kernel import rooted_paths
+from manor.host.container.plan import USUAL_CAPABILITIES, Mount, Plan, Source
+from manor.host.container.seccomp import NO_TYPING, filter_file
+from manor.host.kernel import rooted_paths
 from manor.vagga.build.cache_keys import digest
 from manor.vagga.build.image_lookup import Images
 from manor.vagga.build.user_namespace import run_in_user_namespace

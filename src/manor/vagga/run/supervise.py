@@ -13,7 +13,7 @@ import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from manor.container.launch import LaunchFailed, LaunchOptions
+from manor.host.container.launch import LaunchFailed, LaunchOptions
 from manor.vagga.build.garbage_collection import widest_maps
 from manor.vagga.errors import is_quiet
 from manor.vagga.project.config import BridgeCommand, Supervise

@@ -14,8 +14,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final
 
-from manor.container.launch import Container, LaunchOptions, end_holders, launch, send_signal
-from manor.container.plan import Plan
+from manor.host.container.launch import Container, LaunchOptions, end_holders, launch, send_signal
+from manor.host.container.plan import Plan
 from manor.vagga.warm_start import runner
 
 if TYPE_CHECKING:

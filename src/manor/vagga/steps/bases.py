@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 
 from manor.config.units import Length, Pattern
-from manor.kernel import rooted_paths
-from manor.kernel.files import write_whole
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.layers import copy_one, walk_files

@@ -19,10 +19,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
-from manor.container.launch import LaunchFailed, LaunchOptions, launch
-from manor.container.plan import USUAL_CAPABILITIES, Mount, Plan
-from manor.kernel import rooted_paths
-from manor.kernel.files import remove_tree
+from manor.host.container.launch import LaunchFailed, LaunchOptions, launch
+from manor.host.container.plan import USUAL_CAPABILITIES, Mount, Plan
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, StepFailed, is_quiet
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.file_index import Entry
@@ -297,7 +297,7 @@ class BuildRoot:
 
     def shell(self) -> None:
         """Open an interactive shell in the root."""
-        from manor.container.terminal import SharedTerminal
+        from manor.host.container.terminal import SharedTerminal
 
         plan = self._plan(["/bin/sh"], {**self.environment(), "TERM": os.environ.get("TERM", "dumb")}, (0, 0), "/work")
         plan["group"] = "terminal"

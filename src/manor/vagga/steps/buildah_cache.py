@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import remove_tree, write_whole
+from manor.host.kernel.files import remove_tree, write_whole
 from manor.vagga.image_store.buildah_history import (
     forget_old_builds,
     is_due_for_measuring,

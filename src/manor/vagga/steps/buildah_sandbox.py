@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.program_errors import without_middle
-from manor.container.launch import BWRAP
+from manor.host.container.launch import BWRAP
 from manor.vagga.errors import StepFailed, describe_failure
 from manor.vagga.image_store.buildah_history import step_ids
 from manor.vagga.inputs.buildah_keys import KEY_VARIABLE

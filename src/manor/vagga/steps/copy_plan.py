@@ -8,8 +8,8 @@ import stat
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.kernel import rooted_paths
-from manor.kernel.files import closing_fd
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import closing_fd
 from manor.vagga.inputs.file_digests import SelectedFile
 
 LAYER_ENTRIES_MIN: Final = 750  # on average; smaller layers of a tree would be merged again by `shared_layers.py`

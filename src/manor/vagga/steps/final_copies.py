@@ -16,8 +16,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from manor.container.accounts import UnknownAccount, find_account
-from manor.kernel import id_map
+from manor.host.container.accounts import UnknownAccount, find_account
+from manor.host.kernel import id_map
 from manor.vagga.inputs.archives import WHITEOUT
 from manor.vagga.inputs.context_modes import normal_mode
 from manor.vagga.inputs.dockerfile_syntax import Instruction, ParsedDockerfile

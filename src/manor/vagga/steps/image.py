@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final
 import msgspec
 
 from manor.config.units import Pattern
-from manor.kernel.file_systems import sync_file_system
-from manor.kernel.holes import sha256_of
+from manor.host.kernel.file_systems import sync_file_system
+from manor.host.kernel.holes import sha256_of
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.oci_layout import Layout, read_layout
 from manor.vagga.inputs import archives

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.container.accounts import Account, UnknownAccount, find_account
-from manor.kernel import rooted_paths
-from manor.kernel.signal_numbers import LinuxSignal
+from manor.host.container.accounts import Account, UnknownAccount, find_account
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.signal_numbers import LinuxSignal
 from manor.vagga.errors import PreparationError, warn
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.steps.image_probes import StartRules, command_probes, port_probes

@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
-from manor.kernel import rooted_paths
-from manor.kernel.files import remove_tree
+from manor.host.kernel import rooted_paths
+from manor.host.kernel.files import remove_tree
 from manor.vagga.errors import PreparationError, StepFailed
 from manor.vagga.image_store.build_state import Distribution
 from manor.vagga.image_store.store import locked

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal
 
 from manor.config.units import Length
-from manor.kernel import rooted_paths
+from manor.host.kernel import rooted_paths
 from manor.vagga.errors import PreparationError, StepFailed
 from manor.vagga.inputs.downloads import Fetcher
 from manor.vagga.inputs.file_digests import TEXT_BYTES_MAX, ProjectFiles

@@ -8,7 +8,7 @@ import stat
 from pathlib import Path
 from typing import Final
 
-from manor.kernel import rooted_paths
+from manor.host.kernel import rooted_paths
 
 PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar
 
 from manor.config.units import Mode, Pattern, Range
-from manor.kernel.holes import copy_content
+from manor.host.kernel.holes import copy_content
 from manor.vagga.image_store.layers import walk_files
 from manor.vagga.inputs import archives
 from manor.vagga.inputs.downloads import Fetcher, url_cache_input, url_problem

@@ -11,8 +11,8 @@ import re
 import stat
 from typing import Final, NamedTuple
 
-from manor.container.plan import Plan
-from manor.kernel import rooted_paths
+from manor.host.container.plan import Plan
+from manor.host.kernel import rooted_paths
 
 HEADER_BYTES: Final = 4096
 WORDS_MAX: Final = 200

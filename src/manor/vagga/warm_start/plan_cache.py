@@ -97,7 +97,7 @@ def save_in_cache(file: str, content: bytes) -> None:
     """Write a private file to a directory of the user's cache, which keeps only its newest files."""
     from pathlib import Path
 
-    from manor.kernel.files import write_whole
+    from manor.host.kernel.files import write_whole
 
     try:
         directory = Path(file).parent

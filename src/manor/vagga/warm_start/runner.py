@@ -15,15 +15,15 @@ import sys
 if __name__ == "__main__":  # started by `exec_runner`, without any path but Python's own
     sys.path.insert(0, os.path.abspath(__file__).rpartition("/manor/vagga/")[0])
 
-from manor.container.launch import Container, LaunchFailed, LaunchOptions, end_holders, launch, open_source
+from manor.host.container.launch import Container, LaunchFailed, LaunchOptions, end_holders, launch, open_source
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from typing import TypedDict
 
-    from manor.container.plan import Plan, Source
-    from manor.container.terminal import SharedTerminal
+    from manor.host.container.plan import Plan, Source
+    from manor.host.container.terminal import SharedTerminal
 
     class CommandPlan(TypedDict):
         """Everything needed to run one command, as plain data that `marshal` can store."""
@@ -249,7 +249,7 @@ def _make_view(base: str, beneath: str) -> tuple[str, int]:
 
 def remove_view(path: str, fd: int) -> None:
     """Remove an upper directory. Files of subordinate ids stay until the next build or `_clean`."""
-    from manor.kernel.files import remove_tree
+    from manor.host.kernel.files import remove_tree
 
     try:
         remove_tree(path)
@@ -303,7 +303,7 @@ def _pending_termination(ignored: Sequence[int]) -> int:
 def _shared_terminal() -> SharedTerminal | None:
     if not os.isatty(0):
         return None
-    from manor.container import terminal
+    from manor.host.container import terminal
 
     return terminal.SharedTerminal() if terminal.is_ours() else None
 

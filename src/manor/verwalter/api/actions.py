@@ -12,13 +12,13 @@ from manor.http.errors import HttpProblem
 from manor.http.limits import BODY_BYTES_MAX
 from manor.http.message import Request, Response
 from manor.http.service import Service
+from manor.http.trust.tokens import PERMISSIONS, Identity
 from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import PAGE_BYTES_MAX
 from manor.model.limits import NODES_MAX, TOO_MANY_NODES
 from manor.model.reports import BadReport
 from manor.model.responses import ActionQueued, Caller, Ok, Restored
 from manor.model.schedule import found_at
-from manor.trust.tokens import PERMISSIONS, Identity
 from manor.verwalter.api.forwarding import not_leader
 from manor.verwalter.durability import wait_for_majority
 from manor.verwalter.election.node import Node

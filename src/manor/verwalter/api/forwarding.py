@@ -20,9 +20,9 @@ from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.read_limits import with_read_limits
 from manor.http.routes import Handler
+from manor.http.trust.requests import WINDOW_S
 from manor.model.clock_skew import describe_span
 from manor.model.rules.majority import describe_lost_majority
-from manor.trust.requests import WINDOW_S
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 

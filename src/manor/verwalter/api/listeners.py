@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from manor.host.kernel.tcp_sockets import listening_sockets
 from manor.http.message import Request
-from manor.kernel.tcp_sockets import listening_sockets
 from manor.lithos import process_config as lithos
 from manor.model.responses import OpenPorts
 from manor.model.schedule_parts import Schedule

@@ -18,13 +18,13 @@ import msgspec
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.read_limits import may_read
+from manor.ingress.access_log import ROTATIONS_KEPT
 from manor.lithos import process_config as lithos
 from manor.model.output_page import CONTEXT_MAX, LINES_MAX, OutputPage, OutputQuery
 from manor.model.schedule_parts import Schedule
 from manor.verwalter.api.log_search import LogSearch
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
-from manor.verwalter.ingress.access_log import ROTATIONS_KEPT
 from manor.verwalter.render.logs import DeploymentLogs
 
 LINES: Final = 200

@@ -9,11 +9,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from manor import VERSION
-from manor.delivery.origin import Origin
 from manor.http.routes import Route
 from manor.lithos.process_config import DefaultSandbox, ShippedUpdate
 from manor.model import responses as models
 from manor.model.actions import ActionResult
+from manor.model.origin import Origin
 from manor.model.output_page import OutputPage
 from manor.model.schedule import Envelope
 from manor.model.stored_env import ProjectEnv

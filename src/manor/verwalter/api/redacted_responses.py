@@ -15,8 +15,8 @@ import msgspec
 from manor.http.formats import Format, encode
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
+from manor.http.trust.requests import SCHEME
 from manor.model.schedule_parts import Schedule
-from manor.trust.requests import SCHEME
 from manor.verwalter.api.forwarding import call
 from manor.verwalter.redaction import Redaction, sees_everything
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import aiohttp
 
-from manor.delivery.origin import Origin
-from manor.delivery.releases import Releases
 from manor.http.message import Request
 from manor.http.routes import Route
 from manor.http.service import Service
+from manor.images.releases import Releases
+from manor.model.origin import Origin
 from manor.model.reports import REPORT_BYTES_MAX
 from manor.model.responses import Ok
 from manor.verwalter.api.actions import ACTION_BYTES_MAX, ActionHandlers, SessionHandlers

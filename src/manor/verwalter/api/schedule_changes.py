@@ -7,9 +7,9 @@ import re
 from collections.abc import Callable
 from typing import Final
 
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
-from manor.kernel.timed_wait import wait_at_most
 from manor.model.responses import CurrentSchedule
 
 TIMEOUT_MS_MAX: Final = 10_000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from manor.http.access import check_scope
 from manor.http.message import Request
+from manor.http.trust.tokens import CLUSTER
 from manor.model.schedule import found_at
-from manor.trust.tokens import CLUSTER
 
 
 def require_role_allowed(role: object, request: Request) -> None:

@@ -11,8 +11,8 @@ import msgspec
 
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
-from manor.trust.errors import BadSeal
-from manor.trust.keys import PurposeKeys
+from manor.http.trust.errors import BadSeal
+from manor.http.trust.keys import PurposeKeys
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.replica import MergingReplica, ReplicationFailed, Sync

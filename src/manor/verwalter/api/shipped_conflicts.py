@@ -8,11 +8,11 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.delivery.names import is_relative_path
 from manor.http.access import check_scope
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
 from manor.lithos.process_config import ShippedFiles, ShippedUpdate, is_plain_name
+from manor.model.path_names import is_relative_path
 from manor.model.schedule_parts import Schedule
 
 LISTING_BYTES_MAX: Final = 64 * 2**20

@@ -12,25 +12,25 @@ from typing import Final, NamedTuple
 from msgspec.json import decode, encode
 
 from manor.config.errors import ManorError
-from manor.delivery.names import COMPONENT
 from manor.http.access import check_permission, check_scope
 from manor.http.errors import HttpProblem
 from manor.http.formats import Format
 from manor.http.message import Request, Response
 from manor.http.routes import Handler
+from manor.http.trust.tokens import CLUSTER
 from manor.model.cluster_actions import ForgetVolume
 from manor.model.names import is_volume_key
+from manor.model.path_names import COMPONENT
 from manor.model.responses import LastBackup, Ok
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
 from manor.model.views.volumes import users_of
-from manor.trust.tokens import CLUSTER
+from manor.model.volumes.node_copies import node_of_copy, shared_name
+from manor.model.volumes.operation import running_on
 from manor.verwalter.api.forwarding import call
 from manor.verwalter.api.scopes import role_in_body
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
-from manor.volumes.node_copies import node_of_copy, shared_name
-from manor.volumes.operation import running_on
 
 _log = logging.getLogger(__name__)
 

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.kernel.clock import ClockSteps
+from manor.host.kernel.clock import ClockSteps
 from manor.model.ingress.status import chain_checksum
 from manor.model.responses import CertificateInfo
 from manor.verwalter.certificates import policy

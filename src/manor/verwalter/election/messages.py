@@ -3,7 +3,7 @@
     offset  bytes  content
     0       1      0x01, the version
     1       1      flags; bit 0: sealed (encrypted and authenticated, with these two bytes as associated data)
-    2       n      a CBOR map; if sealed, its key number, nonce and ciphertext as `manor.trust` makes them
+    2       n      a CBOR map; if sealed, its key number, nonce and ciphertext as `manor.http.trust` makes them
 
 Keys of the map: `type`, `id`, `epoch`, `cluster`, `boot`, `seq`, `schedule`; in a Vote `target`, in a Pong `errors`.
 `clock` and, in a Ping, `skew` are optional.
@@ -19,11 +19,11 @@ import cbor2
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.http.trust.errors import BadSeal
+from manor.http.trust.keys import PurposeKeys
+from manor.http.trust.plain_cbor import decode_plain
+from manor.http.trust.replay import SequenceWindow
 from manor.model.schedule import Stamp
-from manor.trust.errors import BadSeal
-from manor.trust.keys import PurposeKeys
-from manor.trust.plain_cbor import decode_plain
-from manor.trust.replay import SequenceWindow
 
 NodeId = str  # a machine id in lower-case hexadecimal
 

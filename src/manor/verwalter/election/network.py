@@ -17,12 +17,12 @@ from yarl import URL
 
 from manor.cantal.query_client import CantalError, Client
 from manor.config.errors import ManorError
-from manor.kernel.clock import ClockSteps
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.clock import ClockSteps
+from manor.host.kernel.timed_wait import wait_at_most
+from manor.http.trust.keys import ClusterKeys
+from manor.http.trust.requests import sign
 from manor.model.limits import NODES_MAX, scaled_timeout
 from manor.model.schedule import BadSchedule, Envelope, decode
-from manor.trust.keys import ClusterKeys
-from manor.trust.requests import sign
 from manor.verwalter.election.membership import ListedPeer
 from manor.verwalter.election.messages import PACKET_BYTES_MAX
 from manor.verwalter.election.node import Node

@@ -13,10 +13,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
+from manor.config.ports import with_port
+from manor.http.trust.keys import ClusterKeys, PurposeKeys
 from manor.model.limits import NODES_MAX, TOO_MANY_NODES
 from manor.model.schedule import Envelope, found_at
-from manor.ports import with_port
-from manor.trust.keys import ClusterKeys, PurposeKeys
 from manor.verwalter.election.leader_election import Election, Follower, Leader, View
 from manor.verwalter.election.membership import Eligibility, ListedPeer, Membership, shared_hostnames
 from manor.verwalter.election.messages import (

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from manor.http.trust.requests import WINDOW_S
 from manor.model.clock_skew import usual_offset_ms
-from manor.trust.requests import WINDOW_S
 from manor.verwalter.election.messages import NodeId, Packet
 
 _TOLERATED_MS: Final = 1000 * WINDOW_S / 2

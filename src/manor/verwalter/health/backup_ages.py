@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from manor.kernel.prometheus import Gauge
+from manor.host.kernel.prometheus import Gauge
 from manor.model.backup_status import NodeBackups
 from manor.model.schedule import Envelope
 from manor.model.schedule_parts import Schedule

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from manor.cantal.query_client import CantalError, Client
-from manor.kernel.prometheus import Gauge
+from manor.host.kernel.prometheus import Gauge
 from manor.model.health.instance_history import History, observe
 from manor.model.health.problems import find_problems
 from manor.model.health.snapshot import HealthSnapshot

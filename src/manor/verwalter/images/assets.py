@@ -16,11 +16,13 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.delivery.errors import DeliveryError
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.kernel.timed_wait import wait_at_most
+from manor.ingress.asset_requests import assign_paths, find_unserved, request_asset
+from manor.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image, list_assets
+from manor.model.delivery_errors import DeliveryError
 from manor.model.ingress import routes as ingress
 from manor.model.ingress.assets import (
     SERVICE_BYTES_MAX,
@@ -35,8 +37,6 @@ from manor.model.schedule_parts import Schedule, ServicePart
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.store import ImageStore, in_delivery_thread
-from manor.verwalter.ingress.asset_requests import assign_paths, find_unserved, request_asset
-from manor.verwalter.ingress.asset_store import AssetStore, StoredAsset, find_stores, has_image, list_assets
 
 _RETRY_S: Final = 2.0
 _UPKEEP_S: Final = 3_600.0

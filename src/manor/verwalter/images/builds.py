@@ -14,15 +14,15 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.delivery import build_protocol as protocol
-from manor.delivery.batches import BatchQueue
-from manor.delivery.manifest import parse
-from manor.delivery.names import ROLE
-from manor.delivery.times import format_times
-from manor.delivery.upload import BegunDelivery, wanted_ranges
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
+from manor.images import build_protocol as protocol
+from manor.images.batches import BatchQueue
+from manor.images.manifest import parse
+from manor.images.times import format_times
+from manor.images.upload import BegunDelivery, wanted_ranges
+from manor.model.path_names import ROLE
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import project_in_path
 from manor.verwalter.images.store import ImageStore, in_delivery_thread

@@ -12,8 +12,8 @@ import json
 from collections.abc import Mapping
 
 from manor.config.errors import ConfigError
-from manor.delivery.errors import BadUsage, DeliveryError
-from manor.delivery.releases import check_metadata
+from manor.images.releases import check_metadata
+from manor.model.delivery_errors import BadUsage, DeliveryError
 from manor.model.reports import Reports
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.fetch import Fetcher

@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from manor.delivery.batches import BODY_BYTES_MAX, Range, count_bytes, read_batch
-from manor.delivery.errors import BadUsage
+from manor.images.batches import BODY_BYTES_MAX, Range, count_bytes, read_batch
+from manor.model.delivery_errors import BadUsage
 
 LEASE_S: Final = 5.0  # a slot is free again this long after its last request
 

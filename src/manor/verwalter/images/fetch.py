@@ -11,9 +11,9 @@ from typing import Final
 
 import msgspec
 
-from manor.delivery.batches import IN_FLIGHT, BatchQueue
-from manor.delivery.errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.timed_wait import wait_at_most
+from manor.images.batches import IN_FLIGHT, BatchQueue
+from manor.model.delivery_errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
 from manor.model.limits import RESTART_WITHIN_S
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.peer_client import PeerClient

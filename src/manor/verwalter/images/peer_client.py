@@ -11,8 +11,8 @@ from urllib.parse import quote
 
 import aiohttp
 
-from manor.delivery.errors import Busy, DeliveryError, NameTaken, Unreachable
-from manor.trust.keys import ClusterKeys
+from manor.http.trust.keys import ClusterKeys
+from manor.model.delivery_errors import Busy, DeliveryError, NameTaken, Unreachable
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 

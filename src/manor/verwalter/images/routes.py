@@ -12,8 +12,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ConfigError, ManorError
-from manor.delivery.batches import BODY_BYTES_MAX
-from manor.delivery.errors import (
+from manor.http.errors import HttpProblem
+from manor.http.message import Request, Response
+from manor.http.routes import Route
+from manor.images.batches import BODY_BYTES_MAX
+from manor.images.manifest import HEADERS, MANIFEST_BYTES_MAX
+from manor.images.receiver import OBJECTS, BadObjects
+from manor.images.releases import METADATA_BYTES_MAX, check_metadata
+from manor.model.delivery_errors import (
     BadUsage,
     DeliveryError,
     DiskFailed,
@@ -23,12 +29,6 @@ from manor.delivery.errors import (
     NotBegun,
     Unreachable,
 )
-from manor.delivery.manifest import HEADERS, MANIFEST_BYTES_MAX
-from manor.delivery.receiver import OBJECTS, BadObjects
-from manor.delivery.releases import METADATA_BYTES_MAX, check_metadata
-from manor.http.errors import HttpProblem
-from manor.http.message import Request, Response
-from manor.http.routes import Route
 from manor.model.reports import NodeReport, Reports, Sandbox
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import is_limited, role_in_path

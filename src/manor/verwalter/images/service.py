@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.http.message import Request
 from manor.http.routes import Route
-from manor.kernel.timed_wait import wait_at_most
+from manor.ingress.request_files import RequestFiles
 from manor.lithos.process_config import read_master
 from manor.model.ingress.assets import UnservedAsset
 from manor.model.reports import Reports
@@ -28,7 +29,6 @@ from manor.verwalter.images.garbage_collection import GarbageCollector, schedule
 from manor.verwalter.images.peer_client import PATH, PeerClient
 from manor.verwalter.images.routes import DeliveryApi
 from manor.verwalter.images.store import ImageStore
-from manor.verwalter.ingress.request_files import RequestFiles
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options

@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ManorError
-from manor.delivery.errors import NoSpace
-from manor.delivery.layers import missing_layers
-from manor.delivery.receiver import Place, Receiver
-from manor.delivery.releases import Releases
+from manor.images.layers import missing_layers
+from manor.images.receiver import Place, Receiver
+from manor.images.releases import Releases
+from manor.model.delivery_errors import NoSpace
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from manor.kernel.process import boot_id
+from manor.host.kernel.process import boot_id
 from manor.lithos.process_config import (
     APPLIED_SCHEDULE_FILE,
     AppliedSchedule,

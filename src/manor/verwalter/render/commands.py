@@ -24,9 +24,9 @@ from typing import Annotated, ClassVar, Final, TypeAlias
 import msgspec
 
 from manor.config.units import Check, Length, Mode
-from manor.kernel import pidfds
-from manor.kernel.files import UNFINISHED, sync_directory, write_whole
-from manor.lithos.formats.switch_request import SwitchRequest, request_switch
+from manor.host.kernel import pidfds
+from manor.host.kernel.files import UNFINISHED, sync_directory, write_whole
+from manor.host.lithos_files.switch_request import SwitchRequest, request_switch
 from manor.verwalter.render.errors import CommandFailed
 from manor.verwalter.render.limits import Limits
 

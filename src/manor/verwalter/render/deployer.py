@@ -33,7 +33,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.lithos.process_config import ShippedFiles, ShippedUpdate
 from manor.model.schedule import BackupJob, Envelope
 from manor.model.schedule_parts import Schedule

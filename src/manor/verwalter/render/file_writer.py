@@ -7,7 +7,7 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from manor.kernel.files import write_whole
+from manor.host.kernel.files import write_whole
 from manor.lithos.process_config import standby_path
 from manor.verwalter.errors import Errors
 

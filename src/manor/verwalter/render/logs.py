@@ -20,8 +20,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from manor.kernel.clock import settled_time
-from manor.kernel.files import DISK_FAILURES
+from manor.host.kernel.clock import settled_time
+from manor.host.kernel.files import DISK_FAILURES
 
 DOCUMENT_READ_MAX: Final = 65_536
 DOCUMENT_BYTES_MAX: Final = 4096

@@ -19,12 +19,16 @@ import msgspec
 
 from manor import VERSION
 from manor.config.errors import ConfigError
-from manor.delivery.layers import missing_layers
-from manor.delivery.receiver import Place
-from manor.kernel.inotify import Watches
-from manor.kernel.pending_reboot import is_reboot_pending
-from manor.kernel.process import boot_id
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.inotify import Watches
+from manor.host.kernel.pending_reboot import is_reboot_pending
+from manor.host.kernel.process import boot_id
+from manor.host.kernel.timed_wait import wait_at_most
+from manor.host.volumes.abandoned_locks import read_abandoned_locks
+from manor.host.volumes.attached import StorageStatus, read_storage_status
+from manor.host.volumes.fence import read_fences
+from manor.host.volumes.stale_writes import read_written_copies
+from manor.images.layers import missing_layers
+from manor.images.receiver import Place
 from manor.lithos import process_config as lithos
 from manor.model.backup_status import BackupReport, report_backups
 from manor.model.health.instance_history import History, mark_crash_loops
@@ -45,18 +49,14 @@ from manor.model.reports import (
     Sandbox,
     machine_problem,
 )
+from manor.model.volumes.replication import StorageReport
+from manor.model.volumes.unsaved import KilledServer
 from manor.verwalter.backup_files import read_backup_status
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
 from manor.verwalter.metadata import open_watches
 from manor.verwalter.render.deployer import Deployer
 from manor.verwalter.volume_workers import VolumeWorkers
-from manor.volumes.abandoned_locks import read_abandoned_locks
-from manor.volumes.attached import StorageStatus, read_storage_status
-from manor.volumes.fence import read_fences
-from manor.volumes.replication import StorageReport
-from manor.volumes.stale_writes import read_written_copies
-from manor.volumes.unsaved import KilledServer
 
 log = logging.getLogger(__name__)
 

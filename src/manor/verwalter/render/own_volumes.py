@@ -1,4 +1,4 @@
-"""Tell lithos and the backup daemon which volumes this node has; see `manor.volumes.presence`."""
+"""Tell lithos and the backup daemon which volumes this node has; see `manor.host.volumes.presence`."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ from pathlib import Path
 
 import msgspec
 
+from manor.host.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
 from manor.model.schedule import Envelope
+from manor.model.volumes.pin import State, VolumePin
+from manor.model.volumes.policy.copies import left_at
+from manor.model.volumes.policy.unsaved import must_save
+from manor.model.volumes.replication import Assignment
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.errors import Errors
 from manor.verwalter.render.file_writer import FileWriter
 from manor.verwalter.settings import Options
-from manor.volumes.pin import State, VolumePin
-from manor.volumes.policy.copies import left_at
-from manor.volumes.policy.unsaved import must_save
-from manor.volumes.presence import OWN_VOLUMES_FILE, AgentAddress, Label, OwnVolumes
-from manor.volumes.replication import Assignment
 
 
 def agent_address(options: Options) -> AgentAddress:

@@ -22,7 +22,7 @@ import msgspec
 from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError, Position
 from manor.config.loader import load_file
-from manor.kernel.files import remove_tree
+from manor.host.kernel.files import remove_tree
 from manor.verwalter.render.commands import AnyCommand, Task, UnknownName, expand, signature
 from manor.verwalter.render.errors import BadInput, BadTemplate, BadTemplateName, CommandFailed
 from manor.verwalter.render.limits import Limits

@@ -10,7 +10,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from manor import VERSION
-from manor.lithos.formats.shipped_updates import ShippedFiles, ShippedUpdate
+from manor.host.lithos_files.shipped_updates import ShippedFiles, ShippedUpdate
 from manor.model.schedule import LITHOS, BackupJob, resolve_text
 
 RENDER_SUFFIX: Final = ".render.yaml"

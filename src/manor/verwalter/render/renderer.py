@@ -34,7 +34,7 @@ from manor.verwalter.render.protocol import RenderRequest, RenderResult, locate_
 from manor.verwalter.render.templates import ScheduleLookups
 
 if TYPE_CHECKING:
-    from manor.volumes.disk.volume import Volume
+    from manor.host.volumes.disk.volume import Volume
 
 INPUT_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES_MAX: Final = 60_000
@@ -260,10 +260,10 @@ def _lookups_made(lookups: ScheduleLookups) -> tuple[str, ...]:
 
 def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderResult:
     """Write a volume's archive, or the output of its backup command, to standard output."""
-    from manor.databases.dump_check import DumpCheck
-    from manor.databases.survey import table_sizes
+    from manor.host.databases.dump_check import DumpCheck
+    from manor.host.databases.survey import table_sizes
+    from manor.host.volumes.capture import CaptureFailed, capture, local_dump_command
     from manor.verwalter.volume_files import find_volume
-    from manor.volumes.capture import CaptureFailed, capture, local_dump_command
 
     master = _lithos_master(order)
     key = f"{order.sandbox}/{job.volume}"
@@ -286,7 +286,7 @@ def _write_backup(order: RenderRequest, job: BackupJob, number: int) -> RenderRe
 
 def _back_up_last_writes(order: RenderRequest) -> None:
     """Run the backup package's program, because verwalter itself knows nothing of the repository."""
-    words = [sys.executable, "-Im", "manor.backup.continuous.last_writes", f"{order.sandbox}/{order.volume}"]
+    words = [sys.executable, "-Im", "manor.data.backup.continuous.last_writes", f"{order.sandbox}/{order.volume}"]
     done = subprocess.run(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, errors="replace", check=False)
     if done.returncode != 0:
         raise ManorError(done.stdout or "the backup was killed, or has crashed")

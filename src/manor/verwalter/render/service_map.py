@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.kernel.files import write_whole
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.files import write_whole
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.lithos.process_config import standby_path
 from manor.model.schedule import Envelope, found_at
 from manor.verwalter.errors import Errors

@@ -13,13 +13,13 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from manor.kernel.clock import STEP_MIN_MS
+from manor.host.kernel.clock import STEP_MIN_MS
 from manor.model.network.service_map import Backend, MovedPort, Pause, ServiceMap
 from manor.model.role_state import ClusterState, Cron, Rebalancing, RoleState, Scaling
 from manor.model.schedule import Envelope, found_at
 from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Verdict
-from manor.volumes.pin import OffSiteBackup, RestorePoint, VolumePin
+from manor.model.volumes.pin import OffSiteBackup, RestorePoint, VolumePin
 
 _CLUSTER: Final = "_cluster"
 _CRON_STEP_MIN_MS: Final = 60_000  # a job waits out a smaller step, so that no time is due twice

@@ -14,8 +14,8 @@ from typing import Any, Final
 import msgspec
 import zstandard
 
-from manor.kernel.clock import newest_first
-from manor.kernel.files import write_whole
+from manor.host.kernel.clock import newest_first
+from manor.host.kernel.files import write_whole
 from manor.verwalter.scheduler.engines import Sources
 from manor.verwalter.settings import History as HistorySettings
 

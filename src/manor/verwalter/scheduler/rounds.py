@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from manor.kernel.timed_wait import wait_at_most
+from manor.host.kernel.timed_wait import wait_at_most
 from manor.model.limits import scaled_timeout
 from manor.model.reports import Reports
 from manor.model.round_input import RoundInput
@@ -39,6 +39,7 @@ from manor.model.schedule import (
     share_unchanged,
 )
 from manor.model.versions import version_key
+from manor.model.volumes.pin import State
 from manor.verwalter.decoded_schedule import decode_schedule
 from manor.verwalter.election.node import Node
 from manor.verwalter.event_loop import run_due_timers
@@ -58,7 +59,6 @@ from manor.verwalter.scheduler.input import build_input, moment
 from manor.verwalter.scheduler.metrics import Metrics
 from manor.verwalter.scheduler.runner import Runner, RunPreempted
 from manor.verwalter.scheduler.worker import as_json
-from manor.volumes.pin import State
 
 log = logging.getLogger(__name__)
 

@@ -27,12 +27,12 @@ from manor.model.reports import Instance
 from manor.model.round_input import InputNode, RoundInput
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
+from manor.model.volumes.stores import Succession
 from manor.verwalter.scheduler.generations import number_map
 from manor.verwalter.scheduler.instance_ips import assign_positions
 from manor.verwalter.scheduler.instance_names import with_instance_names
 from manor.verwalter.scheduler.pauses import with_pause
 from manor.verwalter.scheduler.release_ips import SIDES, assign_releases, keep_protection
-from manor.volumes.stores import Succession
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ A message is a four-byte length followed by JSON.
 from __future__ import annotations
 
 if __name__ == "__main__":
-    from manor.kernel.startup import preload_msgspec
+    from manor.host.kernel.startup import preload_msgspec
 
     preload_msgspec()
 
@@ -33,8 +33,8 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.kernel import namespaces, process, syscalls
-from manor.kernel.threads import preload_msgspec_types
+from manor.host.kernel import namespaces, process, syscalls
+from manor.host.kernel.threads import preload_msgspec_types
 from manor.model.round_input import RoundInput
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources, engine_of, load
 

@@ -18,9 +18,9 @@ from manor.model.rules.node_usage import tie_value
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import BackupJob
 from manor.model.stored_backups import backup_name
+from manor.model.volumes.pin import StoredBackup, VolumeLock
+from manor.model.volumes.policy.copies import is_gone
 from manor.verwalter.scheduler.roles import jobs
-from manor.volumes.pin import StoredBackup, VolumeLock
-from manor.volumes.policy.copies import is_gone
 
 LOCK_ID: Final = "backup"
 TIMEOUT_MS: Final = 3_600_000

@@ -14,8 +14,8 @@ from manor.model.responses import Phase
 from manor.model.role_state import EmptyPermission
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
+from manor.model.volumes.stores import Store, Succession
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
-from manor.volumes.stores import Store, Succession
 
 
 def note_stores(role: RoleRound) -> None:

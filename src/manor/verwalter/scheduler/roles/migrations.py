@@ -11,7 +11,7 @@ from __future__ import annotations
 import itertools
 
 from manor.model.rules.role import RoleRound
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.pin import VolumePin
 
 
 def migrations_of(role: RoleRound) -> list[str]:

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of
-from manor.volumes.node_copies import shared_name
-from manor.volumes.pin import VolumePin
+from manor.model.volumes.node_copies import shared_name
+from manor.model.volumes.pin import VolumePin
 
 
 def record_mounts(role: RoleRound, pins: dict[str, VolumePin]) -> None:

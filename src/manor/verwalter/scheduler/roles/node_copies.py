@@ -1,7 +1,7 @@
 """Give a pin to each copy of a volume that no other pin covers, so that it is backed up and can be restored.
 
 These are the volumes of `per-node` daemons, also of removed ones. Such a pin follows its node's report: it places no
-daemon, and a node that has lost its copy starts with a new one. See `manor.volumes.node_copies`.
+daemon, and a node that has lost its copy starts with a new one. See `manor.model.volumes.node_copies`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import unshared_volumes
-from manor.volumes.node_copies import copy_on, node_of_copy, shared_name
-from manor.volumes.operation import running_on
-from manor.volumes.policy.copies import is_gone
-from manor.volumes.transitions import Event, advance, create
+from manor.model.volumes.node_copies import copy_on, node_of_copy, shared_name
+from manor.model.volumes.operation import running_on
+from manor.model.volumes.policy.copies import is_gone
+from manor.model.volumes.transitions import Event, advance, create
 
 
 def pin_node_copies(cluster: ClusterState, roles: Collection[RoleRound], nodes: Mapping[str, Node], now: int) -> None:

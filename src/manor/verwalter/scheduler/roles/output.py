@@ -13,12 +13,12 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET
 
-from manor.delivery.project_section import PROJECT_KEY
 from manor.model import responses
 from manor.model.data_observation import DataRequest
 from manor.model.declaration import Daemon, PerNode, Scaled, Update
 from manor.model.ingress.routes import hide_from_old_leaders
 from manor.model.network.expected_ports import ExpectedPorts
+from manor.model.project_section import PROJECT_KEY
 from manor.model.responses import Phase
 from manor.model.role_errors import RoleError
 from manor.model.role_state import Failure, Setup
@@ -44,6 +44,7 @@ from manor.model.updates.health_query import health_query
 from manor.model.updates.states import is_replaceable
 from manor.model.updates.wrong_ports import find_wrong_ports
 from manor.model.volume_wait import VolumeWait
+from manor.model.volumes.stores import Succession
 from manor.verwalter.scheduler.roles import backups, jobs
 from manor.verwalter.scheduler.roles.assets import asset_sources
 from manor.verwalter.scheduler.roles.data_checks import data_request
@@ -58,7 +59,6 @@ from manor.verwalter.scheduler.roles.rollback import rollback_target
 from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.update_steps import EVERYTHING
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
-from manor.volumes.stores import Succession
 
 SETTLED_MS: Final = 5_000  # time for a node to render a schedule and report the restarts
 

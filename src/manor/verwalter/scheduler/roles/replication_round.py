@@ -1,4 +1,4 @@
-"""Connect the replication and failover of `manor.volumes.policy` to a scheduling round."""
+"""Connect the replication and failover of `manor.model.volumes.policy` to a scheduling round."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from functools import cached_property
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.policy.facts import ReplicationFacts, working_pools
+from manor.model.volumes.policy.failover import FailoverPolicy
+from manor.model.volumes.policy.replication import ReplicationPolicy
+from manor.model.volumes.replication import PoolHealth
 from manor.verwalter.scheduler.roles.volume_facts import SpareCapacity, owners_of, role_facts
 from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
-from manor.volumes.pin import VolumePin
-from manor.volumes.policy.facts import ReplicationFacts, working_pools
-from manor.volumes.policy.failover import FailoverPolicy
-from manor.volumes.policy.replication import ReplicationPolicy
-from manor.volumes.replication import PoolHealth
 
 
 @dataclass(frozen=True, kw_only=True)

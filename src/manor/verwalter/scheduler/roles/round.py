@@ -35,6 +35,10 @@ from manor.model.rules.workers import note_listening
 from manor.model.schedule import found_at
 from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
+from manor.model.volumes.coordinator import Coordinator
+from manor.model.volumes.merge import record_epoch, record_start
+from manor.model.volumes.policy.copies import follow_copies, lift_fences
+from manor.model.volumes.policy.placement import confirm_pins
 from manor.verwalter.scheduler.endpoints import instances_of
 from manor.verwalter.scheduler.engines import Result, Run, SchedulerFailed, Sources
 from manor.verwalter.scheduler.roles import (
@@ -70,10 +74,6 @@ from manor.verwalter.scheduler.roles.replication_round import (
 from manor.verwalter.scheduler.roles.shared_failures import note_shared_failure
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
-from manor.volumes.coordinator import Coordinator
-from manor.volumes.merge import record_epoch, record_start
-from manor.volumes.policy.copies import follow_copies, lift_fences
-from manor.volumes.policy.placement import confirm_pins
 
 CLUSTER: Final = "_cluster"
 

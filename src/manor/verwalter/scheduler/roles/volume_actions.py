@@ -1,4 +1,4 @@
-"""Connect `manor.volumes.policy.actions` to a scheduling round."""
+"""Connect `manor.model.volumes.policy.actions` to a scheduling round."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from manor.model import cluster_actions as actions
 from manor.model.rules.nodes import Node
 from manor.model.rules.residents import Occupancy, followers
 from manor.model.rules.role import RoleRound
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.policy.actions import PinActions, VolumeActionRefused
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
 from manor.verwalter.scheduler.roles.replication_round import volumes_in_use_by_commands
 from manor.verwalter.scheduler.roles.volume_facts import owners_of, role_facts
-from manor.volumes.pin import VolumePin
-from manor.volumes.policy.actions import PinActions, VolumeActionRefused
 
 
 @dataclass(frozen=True, slots=True)

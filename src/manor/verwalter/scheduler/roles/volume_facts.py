@@ -1,4 +1,4 @@
-"""Reduce a scheduling round to the facts that `manor.volumes.policy` decides on."""
+"""Reduce a scheduling round to the facts that `manor.model.volumes.policy` decides on."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from manor.model.rules.nodes import Node, amounts
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import setups_of, unshared_volumes, volume_groups, why_cannot_run
+from manor.model.volumes.node_copies import shared_name
+from manor.model.volumes.policy.facts import RoleFacts, Service, WantedReplication
+from manor.model.volumes.replication import Stage
 from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
-from manor.volumes.node_copies import shared_name
-from manor.volumes.policy.facts import RoleFacts, Service, WantedReplication
-from manor.volumes.replication import Stage
 
 
 def owners_of(keys: Iterable[str], rounds: Iterable[RoleRound]) -> list[RoleRound]:

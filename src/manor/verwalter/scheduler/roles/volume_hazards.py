@@ -1,4 +1,4 @@
-"""Apply `volumes/hazards.py` to the changes of version that the scheduler or the web UI starts."""
+"""Apply `model/volumes/hazards.py` to the changes of version that the scheduler or the web UI starts."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from manor.model.responses import Phase
 from manor.model.role_state import Setup, Update
 from manor.model.rules.role import RoleRound
 from manor.model.versions import version_key
+from manor.model.volumes.hazards import HazardKind, VolumeHazard, find_hazards
+from manor.model.volumes.mounts import ServiceMounts
 from manor.verwalter.scheduler.roles import slots
-from manor.volumes.hazards import HazardKind, VolumeHazard, find_hazards
-from manor.volumes.mounts import ServiceMounts
 
 _SERVED_AFTER_MS: Final = 3_000  # without a health check, even an instance that crashes at its start is briefly ready
 

@@ -1,4 +1,4 @@
-"""Connect `manor.volumes.coordinator` to a scheduling round, and take the actions that start and cancel operations.
+"""Connect `model/volumes/coordinator.py` to a scheduling round, and take the actions that start and cancel operations.
 
 An action changes no data: a node works only on the order that root has given it over SSH.
 """
@@ -12,11 +12,11 @@ from manor.model.cluster_actions import OperationAction, StartVolumeOperation
 from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
+from manor.model.volumes.coordinator import Coordinator
+from manor.model.volumes.operation import Milestone, Operation, Phase, Progress, running_on
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.policy.copies import held_by, status_of
 from manor.verwalter.scheduler.roles.operator_actions import ActionRefused
-from manor.volumes.coordinator import Coordinator
-from manor.volumes.operation import Milestone, Operation, Phase, Progress, running_on
-from manor.volumes.pin import VolumePin
-from manor.volumes.policy.copies import held_by, status_of
 
 _WHILE_COPYING_MS: Final = 10_000  # a node's report starts a round earlier
 _WHILE_SWITCHING_MS: Final = 250

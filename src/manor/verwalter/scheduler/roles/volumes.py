@@ -1,7 +1,7 @@
 """Keep a role's daemons and commands with their volumes.
 
-`manor.volumes.policy.placement` has the rules for pins. Volumes that only `per-node` daemons mount exist on each node,
-and decide no placement; see `node_copies.py`.
+`model/volumes/policy/placement.py` has the rules for pins. Volumes that only `per-node` daemons mount exist on each
+node, and decide no placement; see `node_copies.py`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.rules.volume_groups import per_node_volumes, setups_of, unshared_volumes, volume_groups
 from manor.model.volume_wait import VolumeWait
+from manor.model.volumes.node_copies import copy_on
+from manor.model.volumes.pin import VolumePin
+from manor.model.volumes.policy import placement
+from manor.model.volumes.policy.copies import stale_holders
 from manor.verwalter.scheduler.roles.placement import Location
-from manor.volumes.node_copies import copy_on
-from manor.volumes.pin import VolumePin
-from manor.volumes.policy import placement
-from manor.volumes.policy.copies import stale_holders
 
 
 def locate(role: RoleRound, setup: Setup | None, *, is_daemon: bool = False) -> Location | None:

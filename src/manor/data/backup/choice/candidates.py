@@ -1,0 +1,98 @@
+"""What each kind of backup offers to the choice.
+
+| Kind | Offers |
+|---|---|
+| stored file, snapshot, spare, increment | itself; the last one of plain files, also the changes up to the moment |
+| stream | its best base, with the WAL up to the moment |
+| restore point | what the others offer at its moment |
+
+`history.trace` marks the stale ones. They and the spares are restored only by their id.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from manor.data.backup import history
+from manor.data.backup.continuous import moments
+from manor.data.backup.continuous.model import Listing
+from manor.data.backup.model import BackupSnapshot, LaterFiles, PublishedPoint
+from manor.data.backup.sets import FILES
+from manor.model.volumes.pin import RestorePoint, VolumePin
+
+
+def continuous_candidates(listing: Listing, at: int | None, pins: Mapping[str, VolumePin]) -> list[BackupSnapshot]:
+    """Return the increments, and each stream as a backup of the moment."""
+    arrivals = {key: pin.arrivals for key, pin in pins.items()}
+    return [*moments.candidates(listing, at), *moments.before_departures(listing, at, arrivals)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class VolumeBackups:
+    """What is known of one volume name."""
+
+    snapshots: Sequence[BackupSnapshot]  # those that the request may use, with its `continuous_candidates`
+    continuous: Listing
+    points: Sequence[PublishedPoint]
+    cluster: str
+    pin: VolumePin | None  # in that cluster
+    is_live: bool  # there
+    is_current: bool  # it has not changed since its last increment
+    now: int
+    asked_at: int  # the nodes have uploaded what they had at this time
+
+    @cached_property
+    def _traced(self) -> list[BackupSnapshot]:
+        return history.trace(self.snapshots, self.cluster, self.pin, self.now)
+
+    def offer(self, at: int | None) -> list[BackupSnapshot]:
+        """Return the candidates for a moment, or for the latest state."""
+        return self._completed(self._traced, at)
+
+    def offer_point(self, point: RestorePoint, cluster: str) -> list[BackupSnapshot]:
+        """Return the candidates among which is the one that an earlier restore has used, from `cluster`'s backups."""
+        replays = [one for one in moments.candidates(self.continuous, point.backup_ts) if one.replay is not None]
+        traced = history.trace([*self.snapshots, *replays], self.cluster, self.pin, self.now)
+        return traced + self._completed([one for one in traced if one.cluster == cluster], point.backup_ts)
+
+    def later_than(self, chosen: BackupSnapshot, at: int) -> list[BackupSnapshot]:
+        """Return the usable backups of the same volume after a moment, oldest first."""
+        own = [one for one in self._traced if (one.cluster, one.volume_id) == (chosen.cluster, chosen.volume_id)]
+        later = (one for one in own if one.time > at and not one.stale and not one.spare)
+        return sorted(later, key=lambda one: (one.time, one.sequence))
+
+    def _completed(self, traced: list[BackupSnapshot], at: int | None) -> list[BackupSnapshot]:
+        """Bring each cluster's last backup before a moment up to that."""
+        if at is None:
+            return traced
+        earlier = (one for one in traced if one.time <= at and not one.stale and not one.spare)
+        last = {one.cluster: one for one in sorted(earlier, key=history.age_order)}
+        return [self._with_later_files(one, at) if one is last.get(one.cluster) else one for one in traced]
+
+    def _with_later_files(self, snapshot: BackupSnapshot, at: int) -> BackupSnapshot:
+        return with_later_files(snapshot, self.later_than(snapshot, at), at, is_current=self.is_current)
+
+
+def with_later_files(
+    chosen: BackupSnapshot, later: Sequence[BackupSnapshot], at: int, *, is_current: bool = False
+) -> BackupSnapshot:
+    """Return a backup of files, completed up to `at` from the next one if increments cover that time.
+
+    `is_current`: the volume has not changed since its last increment.
+    """
+    continuing = [snapshot for snapshot in later if snapshot.continues(chosen)]
+    if not continuing:
+        return chosen
+    following, *afterwards = continuing
+    if (chosen.method, following.method) != (FILES, FILES) or not (chosen.is_continuous or following.is_continuous):
+        return chosen
+    witnesses = [snapshot.id for snapshot in afterwards if snapshot.method == FILES]
+    if is_current and following.is_continuous and not afterwards:
+        witnesses.append(following.id)
+    witness = next(iter(witnesses), "")
+    later_files = LaterFiles(snapshot=following.id, moment=at, snapshot_time=following.time, witness=witness)
+    return replace(chosen, later_files=later_files)

@@ -1,0 +1,143 @@
+"""What the repository has of the continuous backups. Times are ms since 1970, and positions are PostgreSQL's LSNs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from manor.data.backup.model import BackupSnapshot
+
+BASE: Final = "base"  # the method of a base
+
+
+def segment_name(timeline: int, position: int, segment_bytes: int) -> str:
+    return f"{timeline:08X}{position >> 32:08X}{position % (1 << 32) // segment_bytes:08X}"
+
+
+class Fork(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a restore has begun a stream's timeline. The base and WAL that it has used also lead into that stream."""
+
+    stream: str  # the parent
+    base: str  # this and the next are ids of the parent's snapshots
+    settings: str
+    position: int  # the WAL before it is the parent's
+    checkpoint: int  # the last one before the swap
+    staged_at: int
+    time: int = 0  # of the swap
+    release: str = ""  # whose migrations the restored data has seen
+
+
+class Stream(msgspec.Struct, frozen=True, kw_only=True):
+    """An unbroken run of the WAL of one copy of a database. Any doubt about that begins a new stream."""
+
+    id: str
+    volume: str
+    cluster: str
+    volume_id: str
+    generation: int
+    node: str
+    repository: str  # its id, or else its location
+    directory: str  # the data directory, relative to the volume
+    system_id: str  # as text, because JSON readers round numbers of 64 bits
+    timeline: int
+    segment_bytes: int
+    page_bytes: int
+    fork: Fork | None = None  # if it begins at one
+
+    def segment_start(self, position: int) -> int:
+        return position - position % self.segment_bytes
+
+    def segment_name(self, position: int) -> str:
+        return segment_name(self.timeline, position, self.segment_bytes)
+
+    def position_of(self, name: str) -> int:
+        return (int(name[8:16], 16) << 32) + int(name[16:24], 16) * self.segment_bytes
+
+
+class Base(msgspec.Struct, frozen=True, kw_only=True):
+    """What a stream knows about a base that was completed."""
+
+    id: str  # of its snapshot, possibly abbreviated
+    redo: int  # where its replay begins
+    end: int  # it is consistent from this position on
+    time: int  # and from this time on
+
+
+class Piece(msgspec.Struct, frozen=True, kw_only=True):
+    """A part of a stream. Its files lack the zeros at the end of a segment."""
+
+    id: str = ""  # of its snapshot
+    stream: Stream
+    start: int
+    end: int
+    until: int = 0  # by `end`, the stream has all that the server had written at this time
+    bases: tuple[Base, ...] = ()  # the stream's recent ones
+    settings_at: int = 0  # the time of its last `Settings`
+    settings_until: int | None = None  # when they were last seen like that, if a change is yet to be saved
+
+
+class Settings(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a stream's database that its WAL does not carry, as they were from a time on."""
+
+    id: str = ""  # of its snapshot
+    stream: Stream
+    time: int
+    unchanged_until: int = 0  # the earlier ones were last seen then; others may have come and gone since
+
+
+class Listing(msgspec.Struct, frozen=True, kw_only=True):
+    pieces: list[Piece] = []
+    bases: list[BackupSnapshot] = []
+    increments: list[BackupSnapshot] = []
+    settings: list[Settings] = []
+
+    def streams(self) -> dict[str, list[Piece]]:
+        """Return the pieces of each stream, by its id."""
+        streams: dict[str, list[Piece]] = {}
+        for piece in self.pieces:
+            streams.setdefault(piece.stream.id, []).append(piece)
+        return streams
+
+    def bases_of(self, pieces: Iterable[Piece]) -> list[tuple[Base, BackupSnapshot]]:
+        """Return those bases of a stream that still exist, oldest first."""
+        known = sorted({base for piece in pieces for base in piece.bases}, key=lambda base: (base.end, base.time))
+        return [(base, snapshot) for base in known for snapshot in self.bases if snapshot.id.startswith(base.id)]
+
+    def settings_after(self, base: BackupSnapshot, stream: Stream) -> list[Settings]:
+        """Return the changes to a stream's settings that one of its bases may lack, oldest first."""
+        later = (one for one in self.settings if one.stream.id == stream.id and one.time >= base.time)
+        return sorted(later, key=lambda one: one.time)
+
+    def of_volume(self, key: str) -> Listing:
+        return Listing(
+            pieces=[piece for piece in self.pieces if piece.stream.volume == key],
+            bases=[snapshot for snapshot in self.bases if snapshot.volume == key],
+            increments=[snapshot for snapshot in self.increments if snapshot.volume == key],
+            settings=[settings for settings in self.settings if settings.stream.volume == key],
+        )
+
+    def last_timeline(self, *keys: str) -> int:
+        return max((piece.stream.timeline for piece in self.pieces if piece.stream.volume in keys), default=0)
+
+    def volumes(self) -> set[str]:
+        snapshots = (*self.bases, *self.increments)
+        return {snapshot.volume for snapshot in snapshots} | {piece.stream.volume for piece in self.pieces}
+
+
+def unbroken_run(pieces: Iterable[Piece], position: int) -> list[Piece]:
+    """Return the fewest pieces of a stream that continue from a position without a gap, in order."""
+    ordered = sorted(pieces, key=lambda piece: piece.start)
+    run: list[Piece] = []
+    index = 0
+    while True:
+        reachable = []
+        while index < len(ordered) and ordered[index].start <= position:
+            reachable.append(ordered[index])
+            index += 1
+        best = max(reachable, key=lambda piece: (piece.end, piece.until), default=None)
+        if best is None or (best.end, best.until) <= (position, run[-1].until if run else 0):
+            return run
+        run.append(best)
+        position = best.end

@@ -1,0 +1,281 @@
+"""Start a copy of a service on scratch volumes, with no network but its own loopback, and wait until it is healthy.
+
+There, the name of any service leads to the copy itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.config.errors import ManorError
+from manor.config.program_errors import without_middle
+from manor.data.backup.model import Target
+from manor.host.container.launch import LaunchFailed
+from manor.host.container.pid_one import discards_signal
+from manor.host.databases.detection.commands import Command
+from manor.host.databases.engines import SERVERS
+from manor.host.kernel import namespaces, netlink, process
+from manor.host.kernel.process import is_alive
+from manor.host.kernel.rtnetlink import Change, change_address
+from manor.host.kernel.watchdog import undoing
+from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Volume
+from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName
+from manor.host.lithos_files.state import Record, RecordStore
+from manor.images.layers import missing_layers
+from manor.lithos.errors import StartRefused
+from manor.lithos.events import RunProbe
+from manor.lithos.instance.database_claims import find_claims, find_data_paths
+from manor.lithos.instance.health_checks import Prober
+from manor.lithos.instance.host import Host, prepare
+from manor.lithos.instance.start import Request, command_record, kill_leftovers, remove, start
+from manor.lithos.master.bootstrap import read_master_config
+from manor.lithos.validation.machine_config import Alternate, read_configured
+from manor.lithos.validation.resolve import has_secrets, resolve_instance
+from manor.lithos.validation.results import Instance
+from manor.lithos.validation.secrets import sandbox_keys, secret_variables
+from manor.model.role_state import Setup
+
+HEALTHY_WITHIN_S: Final = 300.0
+STAYS_UP_S: Final = 15.0  # what a service without a health check must survive
+STOPS_WITHIN_S: Final = 300.0
+POLL_S: Final = 0.2
+_PROBE_INTERVAL_MAX_S: Final = 5.0
+_FAILURE: Final = re.compile("|".join(engine.failure for engine in SERVERS if engine.failure))
+
+
+class Exited(Exception):
+    """The copy has ended while it was waited for."""
+
+
+def services_writing(target: Target) -> list[Instance]:
+    """Return the daemons that write to the volume: the deployed ones, on any node, or else this node's."""
+    for setups in (target.daemons(), None):
+        instances = [
+            _replica_with(first, target.name) for first in resolve_daemons(target.master, target.sandbox, setups)
+        ]
+        if found := [instance for instance in instances if _writes_to(instance, target.name)]:
+            return found
+    return []
+
+
+def resolve_daemons(master: Path, sandbox: str, setups: Mapping[str, Setup] | None) -> list[Instance]:
+    """Return an instance of each daemon whose image this node has: of these, or else of those that it runs."""
+    deployed = {
+        name: {"image": setup.image, "config": setup.config, "variables": setup.variables}
+        for name, setup in (setups or {}).items()
+    }
+    alternate = None if setups is None else Alternate(sandbox, "the schedule", msgspec.json.encode(deployed))
+    configured = read_configured(read_master_config(master)[1], alternate, only=sandbox).sandboxes.get(sandbox)
+    entries = configured.entries.values() if configured is not None else ()
+    instances = (entry.instances[0] for entry in entries if entry.entry.kind == "Daemon" and entry.instances)
+    return [instance for instance in instances if not missing_layers(instance.image)]
+
+
+def _replica_with(first: Instance, name: str) -> Instance:
+    """Return the replica of a daemon whose own volume this is, or else its first instance."""
+    for volume in first.container.volumes.values():
+        if isinstance(volume, DataVolume) and name in volume.replica_names:
+            replica = InstanceName(first.name.sandbox, first.name.process, volume.names.index(name))
+            return resolve_instance(replica, first.entry, first.limits, first.container, first.image)[0] or first
+    return first
+
+
+def _writes_to(instance: Instance, name: str) -> bool:
+    volumes = instance.container.volumes.values()
+    return any(isinstance(one, DataVolume) and one.name == name and not one.read_only for one in volumes)
+
+
+def environment_of(target: Target, instance: Instance) -> dict[str, str]:
+    """Return a service's variables, with the secret ones."""
+    variables = dict(instance.environ)
+    if has_secrets(instance.container):
+        variables |= secret_variables(instance.container, sandbox_keys(instance.limits, target.sandbox))
+    return variables
+
+
+def database_directories(target: Target, instance: Instance) -> set[Path]:
+    """Return the directories of the volume, as real paths, on which a service's command starts a database server."""
+    claims = find_claims(instance, instance.image.resolve(), _command_of(target, instance))
+    own = [claim for claim in claims if claim.is_certain and claim.volume == target.name]
+    return {Path(os.path.realpath(claim.directory)) for claim in own}
+
+
+def configured_data_names(target: Target) -> set[str]:
+    """Return the names of the files or directories that the servers on the volume are deployed to load."""
+    return {
+        path.name
+        for instance in services_writing(target)
+        for path in find_data_paths(instance, instance.image.resolve(), _command_of(target, instance))
+    }
+
+
+def _command_of(target: Target, instance: Instance) -> Command:
+    config = instance.container
+    return Command((config.executable, *instance.arguments), environment_of(target, instance), config.workdir)
+
+
+def standalone_service(target: Target) -> Instance | None:
+    """Return a writer of the volume that needs no other service or writable host directory; a database first."""
+    found = []
+    for instance in services_writing(target):
+        config = instance.container
+        has_host_directory = any(isinstance(volume, Persistent) for volume in config.volumes.values())
+        if not (config.depends_on or config.tcp_ports or has_host_directory):
+            found.append(instance)
+    observed = [instance for instance in found if instance.name.process in target.database_daemons()]
+    servers = observed or [instance for instance in found if database_directories(target, instance)]
+    return min(servers or found, key=lambda instance: not (instance.readiness or instance.health), default=None)
+
+
+def database_service(target: Target) -> Instance | None:
+    """Return the writer of the volume that is most likely to run its database."""
+    services = services_writing(target)
+    if len(services) > 1:
+        observed = [instance for instance in services if instance.name.process in target.database_daemons()]
+        services = observed or [instance for instance in services if database_directories(target, instance)] or services
+    return next(iter(services), None)
+
+
+def quote_last_line(log: Path) -> str:
+    """Return a copy's last output, to end an error message with. A server may log its shutdown after the cause."""
+    lines = log.read_text(errors="replace").strip().splitlines() if log.exists() else []
+    if causes := [line for line in lines if _FAILURE.search(line)]:
+        return f" (its last error: {without_middle(causes[-1])})"
+    return f" (its last line: {lines[-1][:200]})" if lines else ""
+
+
+def try_service(
+    target: Target,
+    service: Instance,
+    volumes: Path,
+    log: Path,
+    use: Callable[[Record], None] | None = None,
+    *,
+    inspect: Callable[[Record], None] | None = None,
+) -> str | None:
+    """Run a copy whose named volumes are in the directory `volumes`. Returns why it did not become healthy.
+
+    With `use`, call that once it is healthy, and then let it shut down cleanly. After `inspect`, it is killed.
+    """
+    host, instance = prepare(*read_master_config(target.master)), _isolate(service, volumes, target.name)
+    record = replace(command_record(instance, host), job=_job(target), output=str(log), scratch=True)
+
+    def run() -> str | None:
+        netlink.route_to_loopback((), source="127.0.0.1")
+        # A health check or a `restore` command may name the service, or a proxy for it, as `PGHOST=db` does.
+        change_address(Change.REPLACE, "lo", host.config.service_addresses)
+        Path("/proc/sys/net/ipv4/ip_unprivileged_port_start").write_text("0")
+        started = start(Request(instance=instance, record=record, scratch_volumes=True), host)
+        try:
+            RecordStore(host.places.records).write(replace(started.record, state="running"))
+            stays_up_s = STAYS_UP_S if use is None else 0
+            failure = asyncio.run(_wait_until_healthy(instance, started.record, host, stays_up_s))
+            if failure is None and inspect is not None:
+                inspect(started.record)
+            if failure is not None or use is None:
+                return failure
+            use(started.record)
+            return _stop(instance, started.record, started.container.pidfd)
+        except Exited:
+            return "it has exited"
+        finally:
+            kill_leftovers(record, host)
+            os.waitpid(started.container.pid, 0)
+            os.close(started.container.pidfd)
+
+    process.set_child_subreaper()
+    network = namespaces.new_network_namespace()
+    try:
+        with undoing(lambda: remove_containers(target)):
+            return namespaces.in_network_namespace(network, run)
+    except (StartRefused, LaunchFailed) as error:
+        return f"it cannot start: {error}"
+    finally:
+        os.close(network)
+
+
+def _stop(instance: Instance, record: Record, pidfd: int) -> str | None:
+    number = signal.Signals[f"SIG{instance.container.stop_signal}"]
+    is_deaf = record.main_pid is not None and discards_signal(record.main_pid, number)
+    signal.pidfd_send_signal(pidfd, signal.SIGKILL if is_deaf else number)
+    deadline = time.monotonic() + STOPS_WITHIN_S
+    while is_alive(record.init_pid, record.init_start_time):
+        if time.monotonic() > deadline:
+            return f"it does not stop within {STOPS_WITHIN_S:.0f} s"
+        time.sleep(POLL_S)
+    return None
+
+
+def remove_containers(target: Target) -> None:
+    """Kill and remove the volume's isolated containers, also those of a process that was killed."""
+    host = prepare(*read_master_config(target.master))
+    for record in RecordStore(host.places.records).read_all()[0]:
+        if record.job == _job(target):
+            kill_leftovers(record, host)
+            remove(record, host, retired=True)
+
+
+def _job(target: Target) -> str:
+    return f"drill/{target.sandbox}/{target.name}"
+
+
+def _isolate(service: Instance, volumes: Path, restored: str) -> Instance:
+    """Return a copy of the service that has scratch volumes and no network.
+
+    `network: host` is the namespace of the thread that starts the container.
+    """
+    config = replace(
+        service.container,
+        kind="CommandOrDaemon",
+        volumes={path: _scratch_volume(volume, restored) for path, volume in service.container.volumes.items()},
+        sysctls={name: value for name, value in service.container.sysctls.items() if not name.startswith("net.")},
+        host_network=False,
+        shared_network=None,
+        internal=False,
+        networks=(),
+    )
+    limits = replace(service.limits, network="host", volumes_dir=str(volumes))
+    name = InstanceName(service.name.sandbox, f"{COMMAND_PREFIX}drill", os.getpid())
+    instance, findings = resolve_instance(name, replace(service.entry, after=()), limits, config, service.image)
+    if instance is None:
+        raise ManorError("; ".join(finding.text for finding in findings if not finding.warning))
+    return instance
+
+
+def _scratch_volume(volume: Volume, restored: str) -> Volume:
+    if isinstance(volume, Persistent):
+        return DataVolume()
+    if not isinstance(volume, DataVolume):
+        return volume
+    if volume.ship and volume.name != restored:
+        return ImagePath(path=f"{volume.ship}/{volume.subpath}" if volume.subpath else volume.ship)
+    return replace(volume, adopts=False, ship=None)
+
+
+async def _wait_until_healthy(instance: Instance, record: Record, host: Host, stays_up_s: float) -> str | None:
+    async def call(function: Callable[[], str | None]) -> str | None:
+        return function()
+
+    probes = (probe for probe in (instance.readiness, instance.health) if probe and probe.probe.notify is None)
+    probe, prober, started_at = next(probes, None), Prober(host, call), time.monotonic()
+    while is_alive(record.init_pid, record.init_start_time):
+        age_s = time.monotonic() - started_at
+        if probe is None:
+            if age_s >= stays_up_s:
+                return None
+        elif (done := await prober.run(RunProbe(instance, record, probe, False))).failure is None and not done.waited:
+            return None
+        elif age_s >= max(HEALTHY_WITHIN_S, probe.probe.slow_start_s):
+            return f"it is not healthy after {age_s:.0f} s"
+        await asyncio.sleep(min(max(POLL_S, age_s / 10), _PROBE_INTERVAL_MAX_S))
+    return "it has exited"

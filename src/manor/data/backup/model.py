@@ -1,0 +1,306 @@
+"""Snapshots, the choice among them, and what a backup method gets and returns."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final
+
+import msgspec
+
+from manor.config.errors import ManorError
+from manor.model.backup_status import BackupFailure, FailureCause
+from manor.model.project_section import MountRecord
+from manor.model.role_state import Setup
+from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, Schedule
+from manor.model.volumes.node_copies import copy_on
+from manor.model.volumes.pin import RestorePoint
+
+STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
+OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
+RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
+PAUSE_MAX_S: Final = 10.0  # the longest that a `paused` copy freezes a database at a time
+END_OF_TIME_MS: Final = 2**62  # of `--at now`
+CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
+
+
+def is_future(time: int, now: int) -> bool:
+    """Return whether something that has happened is dated after `now`. Then a clock was wrong, or is."""
+    return time > now + CLOCK_TOLERANCE_MS
+
+
+def has_passed(span_ms: int, since: int, now: int) -> bool:
+    """Return whether a span of time is over. One that began in the future counts as over."""
+    return now - since >= span_ms or is_future(since, now)
+
+
+class BackupFailed(ManorError):
+    is_loss = False  # see `BackupFailure`
+
+    def __init__(self, cause: FailureCause, text: str) -> None:
+        super().__init__(text)
+        self.cause: FailureCause = cause
+
+
+def failure_of(error: Exception) -> BackupFailure:
+    if isinstance(error, BackupFailed):
+        return BackupFailure(cause=error.cause, text=str(error), is_loss=error.is_loss)
+    return BackupFailure(cause="other", text=str(error))
+
+
+class ServiceNotDeployed(ManorError):
+    """A dump cannot be fed, because its service is not deployed."""
+
+
+class DumpDeferred(Exception):
+    """Nothing was staged: the node keeps the dump, and loads it when its service is deployed."""
+
+
+class Replay(msgspec.Struct, frozen=True, kw_only=True):
+    """The WAL that completes a base; see `continuous/`."""
+
+    stream: str
+    redo: int  # the position at which it begins
+    consistent: int  # it cannot end before this position
+    base_time: int = 0
+    moment: int | None = None  # it has the commits up to this time; None: all
+    # It has no WAL from this position on.
+    end: int = 0
+    settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
+    settings_until: int | None = None  # they were last seen like that, if they changed unseen around the moment
+    parent: Replay | None = None  # leads from the base to `redo`, where a restore has begun this stream's timeline
+
+
+class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The changes up to a moment that a volume's next backup has."""
+
+    snapshot: str
+    moment: int
+    snapshot_time: int = 0
+    witness: str = ""  # a snapshot of the volume as it was after that one had ended; without it, nothing is deleted
+
+
+class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node has done to a staged database."""
+
+    logins: str = ""  # the names of those that have got the deployed passwords
+    login_failure: str = ""  # why none could
+    has_other_logins: bool = False  # for certain
+    dropped_slots: Sequence[str] = ()  # PostgreSQL's replication slots
+
+
+class LoginTrial(msgspec.Struct, frozen=True, kw_only=True):
+    """Login variables to try on a running database."""
+
+    sandbox: str
+    instances: Sequence[str]  # of its service
+    variables: Mapping[str, str]  # encrypted
+
+
+class RefusedLogins(msgspec.Struct, frozen=True, kw_only=True):
+    """The users that cannot log in with the service's present variables, and with those of a `LoginTrial`."""
+
+    present: Sequence[str] = ()
+    wanted: Sequence[str] = ()
+    is_postgres: bool = False
+
+
+class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """One backup of one volume. Times are ms since 1970."""
+
+    id: str
+    time: int
+    volume: str  # SANDBOX/NAME
+    node: str
+    cluster: str
+    method: str
+    service: str = ""
+    owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
+    since: int = 0  # when its node first saw the volume
+    restored: bool = False  # the volume's content came from an earlier backup
+    # This and the generation are those of the pin. A backup stored by 1.0.0 or earlier may lack both.
+    volume_id: str = ""
+    generation: int = 0
+    origin: int = 0  # this and the next are those of its pin
+    earlier_origins: tuple[int, ...] = ()
+    size: int | None = None  # in bytes: of the volume on disk, or of a stored file
+    mount: MountRecord | None = None  # that of its pin
+    release: str = ""  # whose migrations the data has seen; empty if unknown
+    has_tables: bool | None = None  # of a dump: whether the volume's database had any; None if unknown
+    stale: bool = False  # set by `history.trace`
+    spare: bool = False  # taken along with the next backup, by another method; restored only by its id
+    # It rises with each off-site backup, whatever the clock says. One stored by 1.0.0 or earlier may have 0.
+    sequence: int = 0
+    dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
+    # Backups that were taken together share it. One stored by 1.0.0 or earlier may have none.
+    set_id: str = ""
+    logins: str = ""  # a digest of its service's login variables; empty if unknown
+    login: str = ""  # the PostgreSQL user among them
+    is_continuous: bool = False  # it is a base or an increment
+    gap_since: int = 0  # of an increment that was overdue: when the one before was last seen to be current
+    replay: Replay | None = None  # this and the rest are set by a restore's plan
+    later_files: LaterFiles | None = None
+    last_timeline: int = 0  # the highest that the volume's PostgreSQL is known to have had
+
+    @property
+    def reaches(self) -> int:
+        """The moment that a restore of it gives."""
+        return self.time if self.later_files is None else self.later_files.moment
+
+    @property
+    def is_whole_stream(self) -> bool:
+        """Whether it is a replay of all the WAL that was saved, and not up to a moment."""
+        return self.replay is not None and self.replay.moment is None
+
+    @property
+    def recorded_time(self) -> int:
+        return self.dated or self.time
+
+    @property
+    def point_time(self) -> int:
+        """The time by which a restore point names it."""
+        return self.recorded_time if self.later_files is None else self.later_files.moment
+
+    def continues(self, earlier: BackupSnapshot) -> bool:
+        """Return whether only services have changed the volume since an earlier backup, on whichever nodes."""
+        return self.generation == earlier.generation or 0 < self.origin <= earlier.generation
+
+    def is_misdated(self, now: int) -> bool:
+        return abs(self.recorded_time - self.time) > CLOCK_TOLERANCE_MS or is_future(self.recorded_time, now)
+
+    @property
+    def is_dump(self) -> bool:
+        if self.method == STORED:
+            return not self.id.endswith(".tar.gz")
+        return self.method in ("dump", "command")
+
+    def apply_owner(self, directory: Path) -> None:
+        uid, gid, mode = self.owner
+        os.chown(directory, uid, gid)
+        directory.chmod(mode)
+
+
+class PublishedPoint(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore point as the repository has it."""
+
+    volume: str
+    cluster: str
+    point: RestorePoint
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A volume on this node."""
+
+    sandbox: str
+    name: str
+    path: Path
+    schedule: Schedule
+    master: Path
+    node: str = ""  # if it is this node's own copy; see `model/volumes/node_copies.py`
+
+    @property
+    def key(self) -> str:
+        key = f"{self.sandbox}/{self.name}"
+        return copy_on(key, self.node) if self.node else key
+
+    def _roles(self) -> dict[str, RolePart]:
+        return {name: role for name, role in self.schedule.roles.items() if role.sandbox == self.sandbox}
+
+    @property
+    def backup_command(self) -> BackupCommand | None:
+        """The declared command that dumps the volume, if an instance can run it."""
+        return next(filter(None, (role.backup_commands.get(self.name) for role in self._roles().values())), None)
+
+    @property
+    def restore_command(self) -> RestoreCommand:
+        """How a dump is loaded. It is empty if none is declared."""
+        declared = (role.backup_restores.get(self.name) for role in self._roles().values())
+        return next(filter(None, declared), RestoreCommand())
+
+    def daemons(self) -> dict[str, Setup]:
+        """Return the deployed daemons that mount the volume, on any node, or else those that an update adds."""
+        current: dict[str, Setup] = {}
+        incoming: dict[str, Setup] = {}
+        for role in self._roles():
+            active = self.schedule.partial_state_of(role).slot
+            for slot_name, slot in self.schedule.slots_of(role).items():
+                found = current if slot_name == active else incoming
+                for name, setup in slot.daemons.items():
+                    if self.name in (*setup.volumes, *setup.shipped_volumes):
+                        found[name] = setup
+        return current or incoming
+
+    def database_daemons(self) -> set[str]:
+        """Return the daemons that a node has seen run a database server on the volume."""
+        reported = [self.schedule.partial_state_of(role).databases for role in self._roles()]
+        return {daemon for volumes in reported for daemon, volume in volumes.items() if volume == self.name}
+
+
+@dataclass(frozen=True, slots=True)
+class Capture:
+    """What to store: the output of `stream`, or else the files without `excludes`, and the method's `copies`."""
+
+    method: str
+    service: str = ""
+    stream: Callable[[IO[bytes]], None] | None = None
+    excludes: Sequence[str] = ()  # relative to the volume
+    source: Path | None = None  # a copy of the whole volume, to store in its place
+    spare: bool = False  # see BackupSnapshot
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovery:
+    """What PostgreSQL has yet to replay in a downloaded base."""
+
+    directory: str
+    position: int  # that it must reach
+    end: int = 0  # that it must not pass
+    timeline: int = 0  # that it must follow, if that is not the base's
+    forked_at: int = 0  # the position at which that one has left the base's
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """A snapshot in a scratch directory. With a `dump`, `data` is empty."""
+
+    data: Path
+    dump: Path | None
+    method: str
+    service: str
+    time: int = 0  # of the backup, in ms
+    has_tables: bool | None = None  # see BackupSnapshot
+    recovery: Recovery | None = None
+
+
+def choose_snapshot(snapshots: Sequence[BackupSnapshot], cluster: str, at: int, now: int) -> BackupSnapshot | None:
+    """Return the snapshot of one volume to restore: the newest at or before `at`, preferably of this cluster.
+
+    After a cluster is lost, a deployment to its successor creates empty volumes. Their backups do not count until the
+    volume has been restored.
+    """
+    own = [snapshot for snapshot in snapshots if snapshot.cluster == cluster]
+    others = [snapshot for snapshot in snapshots if snapshot.cluster != cluster]
+    if own and others:
+        since = min(snapshot.since for snapshot in own)
+        restored_at = min((snapshot.time for snapshot in own if snapshot.restored), default=None)
+        # A cluster that went on after this one began only shares the repository.
+        neighbours = {snapshot.cluster for snapshot in others if snapshot.time > since}
+        others = [snapshot for snapshot in others if snapshot.cluster not in neighbours]
+        if others and (restored_at or now) - since < RECOVERY_WITHIN_MS:
+            own = [snapshot for snapshot in own if restored_at is not None and snapshot.time >= restored_at]
+    candidates = (snapshot for snapshot in (*own, *others) if snapshot.time <= at)
+    return max(candidates, key=lambda snapshot: snapshot.time, default=None)
+
+
+def rival_clusters(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapshot, cluster: str) -> set[str]:
+    """Return the further clusters that backed up a volume near the time of `chosen`, if that is another cluster's.
+
+    Nothing tells the lost cluster from a rehearsal of its recovery, a failed attempt or a staging cluster.
+    """
+    if chosen.cluster == cluster:
+        return set()
+    near = (snapshot for snapshot in snapshots if abs(snapshot.time - chosen.time) < RECOVERY_WITHIN_MS)
+    return {snapshot.cluster for snapshot in near} - {cluster, chosen.cluster}

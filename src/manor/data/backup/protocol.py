@@ -1,0 +1,130 @@
+"""The messages between `manor backup` and `on_node.py`: a request for each operation, and their response."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from manor.data.backup.continuous.model import Listing
+from manor.data.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
+from manor.host.backup_settings import Repository
+from manor.model.backup_status import BackupFailure, NodeBackups
+from manor.model.stored_env import EnvBackup, ProjectEnv
+from manor.model.views.protection import UnnamedData
+from manor.model.volumes.space import Space
+
+
+class _Request(msgspec.Struct, frozen=True, tag_field="operation"):
+    """A request, which is told from the others by its `operation`."""
+
+
+class _OnVolume(_Request, frozen=True):
+    volume: Annotated[str, msgspec.Meta(min_length=1)]
+
+
+class InitRepository(_Request, frozen=True, tag="init"):
+    repository: Repository
+
+
+class CheckRepository(_Request, frozen=True, tag="check"):
+    repository: Repository | None = None  # or the configured one
+
+
+class ListSnapshots(_Request, frozen=True, tag="list"):
+    """List the repository; it is empty while backups are disabled."""
+
+
+class ListStored(_Request, frozen=True, tag="list-stored"):
+    """List the files that roles' `backups` keep on this node."""
+
+
+class ReadStatus(_Request, frozen=True, tag="status"):
+    """Return the results of this node's backups and drills."""
+
+
+class FindUnnamedData(_Request, frozen=True, tag="unnamed-data"):
+    """List where the deployed services keep data outside named volumes."""
+
+
+class BackUp(_OnVolume, frozen=True, tag="back-up"):
+    set_id: str = ""
+
+
+class Drill(_OnVolume, frozen=True, tag="drill"):
+    """Try to restore the volume's newest backup."""
+
+
+class Measure(_Request, frozen=True, tag="measure"):
+    snapshot: BackupSnapshot | None = None
+    volume: str = ""
+
+    def __post_init__(self) -> None:
+        if self.snapshot is None and not self.volume:
+            raise ValueError("`measure` needs a `snapshot` or a `volume`")
+
+
+class RemoveSnapshot(_Request, frozen=True, tag="remove"):
+    snapshot: BackupSnapshot
+
+
+class CheckUpload(_OnVolume, frozen=True, tag="check-upload"):
+    """Find out whether the services would use the staged content."""
+
+
+class CheckUsed(_OnVolume, frozen=True, tag="check-used"):
+    """Find out whether the services use the volume's new content."""
+
+
+class CatchUp(_Request, frozen=True, tag="catch-up"):
+    project: str = msgspec.field(default="", name="volume")  # or all
+
+
+class ReadNotes(_OnVolume, frozen=True, tag="notes"):
+    """Return what a restore has noted about the logins."""
+
+
+class TryLogins(_Request, frozen=True, tag="try-logins"):
+    trial: LoginTrial
+
+
+class FindLastChange(_Request, frozen=True, tag="last-change"):
+    snapshot: BackupSnapshot
+
+
+class ListEnvBackups(_Request, frozen=True, tag="list-env"):
+    """List the backups of stored variables."""
+
+
+class ReadEnvBackup(_Request, frozen=True, tag="read-env"):
+    id: str
+
+
+BackupRequest = (
+    InitRepository | CheckRepository | ListSnapshots | ListStored | ReadStatus | BackUp | Drill
+    | Measure | RemoveSnapshot | CheckUpload | CheckUsed | CatchUp | ReadNotes | TryLogins | FindLastChange
+    | ListEnvBackups | ReadEnvBackup | FindUnnamedData
+)  # fmt: skip
+
+
+class Response(msgspec.Struct, frozen=True, kw_only=True):
+    failure: BackupFailure | None = None
+    unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
+    forbids_deletion: bool = False  # likewise: files can be written to the repository, but not deleted
+    id: str = ""  # of the repository after `check`, of the cluster after `list` and `status`, if backups are enabled
+    # See `model/protocol_1.py`.
+    is_continuous: bool = False
+    space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
+    snapshots: list[BackupSnapshot] = []
+    restore_points: list[PublishedPoint] = []  # after `list`
+    continuous: Listing = msgspec.field(default_factory=Listing)  # likewise
+    place: str = OFF_SITE  # likewise: where the repository is
+    current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
+    last_change: int = 0  # after `last-change`: the time of the newest change that the snapshot has
+    notes: StagedNotes = StagedNotes()
+    refused: RefusedLogins = RefusedLogins()  # after `try-logins`
+    doubt: str = ""  # after `back-up`, `check-upload` and `check-used`
+    env_backups: list[EnvBackup] = []  # after `list-env`
+    env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)  # after `read-env`
+    unnamed: list[UnnamedData] = []  # after `unnamed-data`
+    status: NodeBackups = NodeBackups()

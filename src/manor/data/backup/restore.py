@@ -1,0 +1,208 @@
+"""Download a snapshot beside a volume. `Volume.activate` then swaps it in with one rename."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.data.backup import damage, deferred, dumps, isolated, logins, stored
+from manor.data.backup.content_check import check_staged
+from manor.data.backup.continuous.forks import note_fork
+from manor.data.backup.continuous.later_files import bring_to_moment
+from manor.data.backup.continuous.model import Fork
+from manor.data.backup.continuous.replay import fetch_wal, install_wal, wal_bytes
+from manor.data.backup.continuous.replication_slots import drop_slots
+from manor.data.backup.continuous.unlogged_files import install_settings
+from manor.data.backup.drill_lock import end_drills, without_drill
+from manor.data.backup.journal import logging_errors
+from manor.data.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
+from manor.data.backup.node import Node, now_ms
+from manor.data.backup.sparse_files import download, plan_download
+from manor.data.backup.staged_server import prepare_database
+from manor.data.backup.timelines import DataDirectory
+from manor.host.kernel.files import remove_tree, write_whole
+from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
+from manor.host.volumes.attached import RUNTIME_DIRECTORY
+from manor.host.volumes.disk.volume import Volume
+from manor.model.volumes.space import Space, available_bytes
+
+_NOTES_FILE: Final = "notes.json"  # beside the staged content
+
+
+def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
+    """Replace the directory `scratch` with a snapshot. Without a lock, this works on a full repository too."""
+    remove_tree(scratch)
+    scratch.mkdir(mode=0o700)
+    restic = node.restic()
+    # First, because a gap in it would make the download useless.
+    wal = None if snapshot.replay is None else fetch_wal(restic, snapshot.replay, scratch)
+    download(restic, snapshot, scratch)
+    data, dump = scratch / "files", scratch / "dump"
+    if dump.exists():
+        data.mkdir()
+    _move_copies(scratch / "copies", data)
+    if wal is not None:
+        install_wal(wal, data)
+    if wal is not None and snapshot.replay is not None and snapshot.replay.settings:
+        install_settings(restic, snapshot.replay.settings, data, wal.stream.directory, scratch / "settings")
+    snapshot.apply_owner(data)
+    if snapshot.later_files is not None:
+        bring_to_moment(restic, snapshot, data, scratch / "later")
+    found = dump if dump.exists() else None
+    recovery = None if wal is None else wal.recovery
+    return Restored(data, found, snapshot.method, snapshot.service, snapshot.time, snapshot.has_tables, recovery)
+
+
+def _move_copies(copies: Path, data: Path) -> None:
+    for directory, _, names in os.walk(copies):
+        parent = open_beneath_no_symlinks(data, os.path.relpath(directory, copies), os.O_PATH)
+        try:
+            for name in names:
+                os.rename(os.path.join(directory, name), name, dst_dir_fd=parent)
+        finally:
+            os.close(parent)
+
+
+def measure(node: Node, snapshot: BackupSnapshot | None, key: str) -> Space:
+    """Return what `stage` needs, and what the volume `key` has available. Either may be left out.
+
+    Drills give way if they take space that is needed.
+    """
+    needed = 0 if snapshot is None else _needed_bytes(node, snapshot)
+    if not key:
+        return Space(needed=needed)
+    volume = Volume(node.target(key).path)
+    if volume.available() < needed:
+        end_drills(node, f"the restore of {key}")
+    return Space(needed=needed, available=volume.available())
+
+
+def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
+    if snapshot.method == STORED:
+        size = loaded = stored.unpacked_size(node, snapshot)
+    else:
+        plan = plan_download(node.restic(), snapshot)
+        size = plan.needed_bytes
+        loaded = snapshot.size or size
+        if snapshot.later_files is not None:
+            size += max(0, node.restic().restored_size(snapshot.later_files.snapshot) - plan.length)
+    if snapshot.replay is not None:
+        size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
+    return size + loaded if snapshot.is_dump else size
+
+
+def _loads_on_disk(node: Node, snapshot: BackupSnapshot, target: Target, directory: Path) -> bool:
+    """Return whether to load a dump on the node's disk, and copy the result.
+
+    A replicated volume flushes each write, so a database would take many times as long to start and load there.
+    """
+    if not (snapshot.is_dump and target.path.is_relative_to(RUNTIME_DIRECTORY) and target.path.exists()):
+        return False
+    disk, volume = shutil.disk_usage(directory), shutil.disk_usage(target.path)
+    most = _needed_bytes(node, snapshot) + volume.free  # no more could be copied into the volume
+    return most <= available_bytes(disk.free, disk.total)
+
+
+def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Restored, *, is_drill: bool) -> StagedNotes:
+    """Turn a fetched snapshot into the volume's next content. Raises ManorError, OSError.
+
+    A drill sets the logins although they are unchanged, as a restore with other passwords will have to.
+    """
+    if restored.dump is not None:
+        dumps.feed(target, restored)
+    config = node.config() if node.config_file.exists() else None
+    deployed = logins.deployed_logins(target, config.repository.key if config else "")
+    is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
+    is_own = is_own_cluster and snapshot.volume == target.key
+    sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
+    dropped_slots = drop_slots(restored.data)
+    notes = prepare_database(target, snapshot, restored, sets_logins=sets_logins)
+    return replace(notes, has_other_logins=snapshot.logins not in ("", deployed.digest), dropped_slots=dropped_slots)
+
+
+@contextlib.contextmanager
+def _noting_fork(private: Path, snapshot: BackupSnapshot, restored: Restored) -> Iterator[None]:
+    """Record where a staged database has left the stream that it is restored from, if it does so in the block.
+
+    A restore that itself crosses a fork gets no note, so no moment needs more than two streams.
+    """
+    replay = snapshot.replay
+    if replay is None or replay.parent is not None or restored.recovery is None:
+        yield
+        return
+    staged = DataDirectory(restored.data, restored.recovery.directory)
+    base_timeline = staged.control.timeline
+    yield
+    with logging_errors("the moments before the next base will be a gap"):
+        control = staged.control
+        if control.timeline != base_timeline and staged.has_settings:
+            fork = Fork(
+                stream=replay.stream,
+                base=snapshot.id,
+                settings=replay.settings,
+                position=staged.fork_position(),
+                checkpoint=control.checkpoint,
+                staged_at=now_ms(),
+            )
+            note_fork(private, staged.volume, staged.path, fork)
+
+
+def read_notes(target: Target) -> StagedNotes:
+    """Return what the last restore has done to the volume's database."""
+    try:
+        return msgspec.json.decode(
+            (Volume(target.path).hidden(".incoming") / _NOTES_FILE).read_bytes(), type=StagedNotes
+        )
+    except (FileNotFoundError, msgspec.MsgspecError):
+        return StagedNotes()
+
+
+def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_defer: bool = False) -> None:
+    """Prepare a snapshot as the next content of the volume `key`, which stays in use. Raises ManorError, OSError.
+
+    With `may_defer`, the dump of a new volume whose service is not deployed is kept for later: see DumpDeferred.
+    """
+    target = node.target(key)
+    with (
+        without_drill(node, key, f"the restore of {key}"),
+        node.locked(key, purpose="the restore") as directory,  # a running backup would block the swap
+        Volume(target.path).staging(transfer) as data,
+    ):
+        beside, on_disk = data.with_name("snapshot"), directory / "restore"
+        remove_tree(data)  # an earlier attempt would take space
+        data.with_name(_NOTES_FILE).unlink(missing_ok=True)
+        for leftover in filter(Path.exists, (beside, on_disk)):  # of a restore that was killed
+            isolated.remove_containers(target)
+            remove_tree(leftover)
+        scratch = on_disk if _loads_on_disk(node, snapshot, target, directory) else beside
+        try:
+            if snapshot.method == STORED:
+                restored = stored.fetch(node, snapshot, target, scratch)
+            else:
+                with damage.recording(node, key):
+                    restored = fetch(node, snapshot, scratch)
+            is_deferrable = may_defer and restored.dump is not None and not target.path.exists()
+            if is_deferrable and not isolated.services_writing(target):
+                deferred.keep(target, snapshot, scratch)
+                node.update_status(key, load_failure=None)
+                raise DumpDeferred
+            with _noting_fork(directory, snapshot, restored):
+                notes = prepare(node, target, snapshot, restored, is_drill=False)
+            write_whole(data.with_name(_NOTES_FILE), msgspec.json.encode(notes))
+            if scratch == on_disk:
+                data.mkdir()
+                Volume(restored.data).copy_to(data, final=True)
+            else:
+                restored.data.rename(data)
+            check_staged(target)
+            deferred.discard(target)
+        finally:
+            with logging_errors(f"cannot delete {scratch}"):  # the next restore does
+                remove_tree(scratch)

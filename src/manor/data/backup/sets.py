@@ -1,0 +1,65 @@
+"""A backup is of a project: its volumes are taken together, databases first. No I/O.
+
+An application writes an upload before the row that names it. So a set has every row's file if each volume of files is
+read after each database. Nodes need no coordinator for that: they name a scheduled set by the time at which it is due,
+and a volume of files is taken again if a database of its set has followed it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from manor.data.backup.history import format_time
+from manor.data.backup.model import BackupSnapshot
+from manor.model.schedule_parts import Schedule
+
+FILES: Final = "live"  # the method of a volume without a database
+
+
+def scheduled_set(due_at: int) -> str:
+    return hashlib.blake2b(str(due_at).encode(), digest_size=4).hexdigest()
+
+
+def database_volumes(schedule: Schedule) -> set[str]:
+    """Return the backed-up volumes on which a node has seen a server run, or whose last backup has found a database."""
+    pins = schedule.all_pins
+    found = {key for key, pin in pins.items() if pin.off_site is not None and pin.off_site.has_database}
+    for name, role in schedule.roles.items():
+        volumes = schedule.partial_state_of(name).databases
+        found.update(f"{role.sandbox}/{volume}" for volume in volumes.values())
+    return {key for key in found - schedule.excluded_volumes if key in pins and pins[key].exists}
+
+
+def complete_sets(
+    chosen: Mapping[str, BackupSnapshot], later: Mapping[str, Sequence[BackupSnapshot]]
+) -> dict[str, BackupSnapshot]:
+    """Return the backups to restore, if the requested time fell inside a set.
+
+    Args:
+        chosen: each volume's newest backup up to that time.
+        later: each volume's later ones that could be restored, oldest first.
+    """
+    sets = {snapshot.set_id for snapshot in chosen.values() if snapshot.set_id and snapshot.method != FILES}
+    completed = dict(chosen)
+    for key, snapshots in later.items():
+        members = [snapshot for snapshot in snapshots if snapshot.set_id in sets and snapshot.method == FILES]
+        if members and not (key in chosen and chosen[key].is_continuous):
+            completed[key] = members[-1]
+    return completed
+
+
+def describe_mix(chosen: Sequence[BackupSnapshot]) -> str | None:
+    """Return a hazard if scheduled or manual backups of different sets are restored together."""
+    members = [snapshot for snapshot in chosen if not snapshot.is_continuous and snapshot.later_files is None]
+    if len({snapshot.set_id for snapshot in members}) < 2:
+        return None
+    oldest = min(members, key=lambda snapshot: snapshot.time)
+    newest = max((other for other in members if other.set_id != oldest.set_id), key=lambda snapshot: snapshot.time)
+    risk = "rows may name files that are missing" if oldest.method == FILES else "their data may not match"
+    return (
+        f"this mixes backups that were not taken together: {newest.volume} is from {format_time(newest.time)}, and"
+        f" {oldest.volume} from {format_time(oldest.time)}, so {risk};"
+        f" `--at {format_time(oldest.time)}` takes the older set"
+    )

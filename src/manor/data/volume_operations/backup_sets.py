@@ -1,0 +1,55 @@
+"""Back up the volumes of projects now, each project's as one set; see `data/backup/sets.py`."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from manor.config.errors import ManorError
+from manor.data.backup.model import PAUSE_MAX_S, BackupSnapshot
+from manor.data.backup.sets import FILES, database_volumes
+from manor.data.volume_operations.backup_nodes import BackupNodes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    volume: str
+    snapshot: BackupSnapshot | None = None  # None without an error: the volume is excluded
+    error: ManorError | None = None
+
+    def describe_success(self) -> str:
+        if self.snapshot is None:
+            return f"{self.volume}: excluded"
+        line = f"{self.volume}: saved as {self.snapshot.id[:8]} (method: {self.snapshot.method})"
+        if self.snapshot.method == "paused":
+            line += f"; this method freezes a running database for up to {PAUSE_MAX_S:.0f} s"
+        return line
+
+
+def back_up_together(nodes: BackupNodes, keys: Collection[str]) -> Iterator[Attempt]:
+    """Yield each backup as it ends. A volume of files is taken again if an unforeseen database has followed it."""
+    set_id = secrets.token_hex(4)
+    databases = database_volumes(nodes.transfer.schedule())
+    for project in sorted({key.partition("/")[0] for key in keys}):
+        own = sorted(
+            (key for key in keys if key.startswith(f"{project}/")), key=lambda key: (key not in databases, key)
+        )
+        taken_files: list[str] = []
+        overtaken: list[str] = []
+        for key in own:
+            attempt = _attempt(nodes, key, set_id)
+            if attempt.snapshot is not None and attempt.snapshot.method == FILES:
+                taken_files.append(key)
+            elif attempt.snapshot is not None:
+                overtaken = list(taken_files)
+            yield attempt
+        for key in overtaken:
+            yield _attempt(nodes, key, set_id)
+
+
+def _attempt(nodes: BackupNodes, key: str, set_id: str) -> Attempt:
+    try:
+        return Attempt(volume=key, snapshot=nodes.back_up(key, set_id))
+    except ManorError as error:
+        return Attempt(volume=key, error=error)

@@ -1,0 +1,73 @@
+"""Refuse the labels and variables that tell a proxy to restrict access, where the service would be served without."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from manor.deploy.compose.parser.model import Data
+from manor.deploy.compose.parser.resolve import lookup
+from manor.deploy.compose.service import KeyPath, Service
+
+# These match the start of `NAME=VALUE`. `traefik/restrictions.py` judges Traefik's HTTP routers.
+_RESTRICTING_LABELS: Final = (
+    r"traefik\.([^.=]+\.)?frontend\.(auth|whitelist)",
+    r"traefik\.tcp\.(middlewares\.|routers\.[^.=]+\.(middlewares|tls\.options|rule=.*clientip))",
+    r"caddy(_\d+)?\.([^=]*(auth|import|abort)|.*(remote_ip|client_ip|\b40[13]\b))",
+    r"com\.github\.nginx-proxy\.nginx-proxy\.ssl_verify_client=(?!off)",
+    r"com\.df\.(users|allowedmethods|deniedmethods|verifyclientssl)",
+    r"bunkerweb\.\w*(auth|whitelist|blacklist|greylist|mtls)\w*=(?!no$)",
+    r"swag_auth=.",
+)
+_RESTRICTING_LABEL: Final = re.compile("|".join(_RESTRICTING_LABELS), re.IGNORECASE)
+
+
+def check_access_labels(service: Service) -> None:
+    for path, name in _find_restrictions(service):
+        if not is_protected_by_routes(service.data):
+            cause = f"`{name[:80]}` restricts access through a proxy that manor does not configure"
+            service.error(path, f"{cause}; write `basic-auth` or `allow` in `x-manor.routes`, and remove it")
+
+
+def _find_restrictions(service: Service) -> Iterator[tuple[KeyPath, str]]:
+    for name, (path, value) in all_labels(service.data).items():
+        if _RESTRICTING_LABEL.match(f"{name}={value}"):
+            yield path, name
+    variables = service.spec.variables
+    is_behind_nginx_proxy = variables.keys() & {"VIRTUAL_HOST", "VIRTUAL_HOST_MULTIPORTS"}
+    if is_behind_nginx_proxy and variables.get("NETWORK_ACCESS") == "internal":
+        yield ("environment", "NETWORK_ACCESS"), "NETWORK_ACCESS"
+
+
+def all_labels(service: Data) -> dict[str, tuple[tuple[str, ...], str]]:
+    """Return the labels that a proxy would see by name, with their key paths and values. Later places win."""
+    places = (("build", "labels"), ("labels",), ("deploy", "labels"))
+    return {
+        key: ((*place, key), value or "")
+        for place in places
+        for key, value in (lookup(service, ".".join(place)) or {}).items()
+    }
+
+
+def is_protected_by_routes(service: Data) -> bool:
+    """Return whether `x-manor` serves the service, and only behind a password or an allow list."""
+    protected = list(_protection_of_routes(service))
+    return bool(protected) and all(protected)
+
+
+def has_open_route(service: Data) -> bool:
+    return not all(_protection_of_routes(service))
+
+
+def _protection_of_routes(service: Data) -> Iterator[bool]:
+    """Yield whether each domain and route in `x-manor` is protected. Their own checks report a wrong form."""
+    extension = service.get("x-manor")
+    if not isinstance(extension, dict):
+        return
+    if extension.get("domains"):
+        yield False
+    routes = extension.get("routes")
+    for route in routes if isinstance(routes, list) else ():
+        if isinstance(route, dict) and not route.get("redirect"):
+            yield bool(route.keys() & {"basic-auth", "basic_auth", "allow"})

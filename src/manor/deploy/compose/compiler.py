@@ -1,0 +1,321 @@
+"""Compile a Compose project to a release: one role, with an image for each service.
+
+A service's image is a layer with its container config on those of its base image, so it restarts only when either
+changes. The output is checked with the tools' own schemas, whose errors are reported at the Compose key behind them.
+"""
+
+from __future__ import annotations
+
+import graphlib
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from manor.config.dialect import LITHOS
+from manor.config.errors import ConfigError, Position, Problem
+from manor.config.loader import load
+from manor.deploy.compose import scheduling
+from manor.deploy.compose.access_labels import check_access_labels
+from manor.deploy.compose.bind_sources import BindSources
+from manor.deploy.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
+from manor.deploy.compose.hooks import hook_options
+from manor.deploy.compose.images import base_containers, label_containers, project_root
+from manor.deploy.compose.mounts import Mounts
+from manor.deploy.compose.orphans import find_orphans, with_orphans
+from manor.deploy.compose.parser.model import Data, Diagnostics, Project
+from manor.deploy.compose.ports import check_routes, shared_networks
+from manor.deploy.compose.records import daemon_record, image_source, migration_retries, recorded_external_volumes
+from manor.deploy.compose.secret_arguments import SecretArguments, hide_in_backups
+from manor.deploy.compose.secret_files import check_secret_files
+from manor.deploy.compose.service import Service, Target
+from manor.deploy.compose.support import check_keys, check_usage
+from manor.deploy.compose.traefik.labels import has_routers
+from manor.deploy.compose.update_options import add_update_options
+from manor.deploy.compose.volume_options import declare_replication
+from manor.deploy.compose.yaml_output import Tagged, dump, given
+from manor.host.lithos_files.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig
+from manor.lithos.validation.results import AnonymousVolume, ConfigIssue
+from manor.model.declaration import Role
+from manor.model.project_section import ProjectSection
+from manor.model.release import ReleaseSpec, ServiceRecord
+from manor.model.reports import CONTAINER_FORMAT
+
+RELEASE_FILE: Final = "release.yaml"
+SERVICES_MAX: Final = 200
+NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
+SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
+_USUAL_CONTAINER_FORMAT: Final = 4
+
+_SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, where the names differ
+    "add-capabilities": "cap_add",
+    "cpu-quota": "cpus",
+    "domains": "x-manor.domains",
+    "drop-capabilities": "cap_drop",
+    "instances": "x-manor.autoscale",
+    "kill-timeout": "stop_grace_period",
+    "memory-limit": "mem_limit",
+    "publish": "ports",
+    "schedule": "x-manor.schedule",
+    "secret-environ": "environment",
+    "timezone": "environment.TZ",
+    "update-order": "deploy.update_config.order",
+}
+
+
+class CompiledProject(msgspec.Struct, frozen=True, kw_only=True):
+    """A release without images, and the containers to build them from, in `root`."""
+
+    name: str
+    root: Path
+    containers: dict[str, Data]  # of vagga.yaml
+    sources: BindSources
+    spec: ReleaseSpec = msgspec.field(default_factory=ReleaseSpec)
+    images: dict[str, str] = {}  # daemon or command -> container
+    labels: dict[str, str] = {}  # generated container -> its services, for the output of a build
+    volumes: dict[str, Data] = {}  # the named ones that the file mounts, with their options
+    mounts: dict[str, Mounts] = {}  # by service
+    configs: dict[str, ContainerConfig] = {}  # by service, without the image's part
+    orphans: dict[str, str] = {}  # kept or not; see `find_orphans`
+
+    @property
+    def role(self) -> Data:
+        """The role's entry in manor.yaml."""
+        return {"image": list(self.images.values())[-1], "release": RELEASE_FILE, "images": self.images}
+
+    def files(self, cluster: str) -> dict[str, str]:
+        vagga_file = "vagga.local.yaml" if (self.root / "vagga.yaml").exists() else "vagga.yaml"
+        return {
+            vagga_file: dump({"containers": self.containers}),
+            RELEASE_FILE: dump(self.spec.document),
+            "manor.yaml": dump({"cluster": cluster, "roles": {self.name: self.role}}),
+        }
+
+
+class _Process(NamedTuple):
+    """A daemon or command that a service becomes."""
+
+    name: str
+    is_command: bool
+    record: ServiceRecord
+    declaration: Data
+
+
+def compile_release(project: Project, target: Target, diagnostics: Diagnostics) -> CompiledProject:
+    """Compile a project for a cluster.
+
+    Raises ConfigError with all errors, including those that `diagnostics` already holds.
+    """
+    if has_routers(project):
+        from manor.deploy.compose.traefik.translation import translate_traefik
+
+        project = translate_traefik(project, target, diagnostics)
+    if not 1 <= len(project.spec.services) <= SERVICES_MAX:
+        diagnostics.error(project.at("services"), f"a project needs 1 to {SERVICES_MAX} services; check `--profile`")
+        diagnostics.raise_errors()
+    if len(project.name) > NAME_LENGTH_MAX:
+        diagnostics.error(project.at("name"), f"the project name exceeds {NAME_LENGTH_MAX} characters; set `name`")
+    services = {name: Service(name, project, diagnostics, target) for name in _dependency_order(project)}
+    root = project_root(project)
+    containers, bases = base_containers(services.values(), root)
+    native = CompiledProject(
+        name=project.name,
+        root=root,
+        containers={name: container | {"layered": True} for name, container in containers.items()},
+        labels={name: label for name, label in label_containers(bases).items() if name in containers},
+        sources=BindSources(project, target, root, diagnostics),
+    )
+    processes = []
+    for service in services.values():
+        check_keys(service)
+        check_access_labels(service)
+        check_usage(service)
+        processes += _add_service(native, service, services, bases[service.name])
+    check_routes(services.values(), target)
+
+    declared = _declare(project, target, diagnostics, services.values(), processes)
+    daemons = {
+        process.name: daemon_record(process.record, services[process.name], services, declared.update_options)
+        for process in processes
+        if not process.is_command
+    }
+    diagnostics.raise_errors()
+    spec = replace(
+        declared,
+        daemons=daemons,
+        commands={process.name: process.record for process in processes if process.is_command},
+        project=ProjectSection(name=str(project.name), kind="compose", mounts=native.sources.records()),
+        container_format=_container_format(native.configs.values()),
+        encrypted=dict(target.ciphertexts),
+        external_volumes=recorded_external_volumes(project, target.external_volumes),
+    )
+    orphans = find_orphans(spec, target.running)
+    if orphans and not target.remove_orphans:
+        spec = with_orphans(spec, target.running, orphans)
+    return replace(native, spec=spec, orphans=orphans)
+
+
+def _declare(
+    project: Project, target: Target, diagnostics: Diagnostics, services: Collection[Service], processes: list[_Process]
+) -> ReleaseSpec:
+    """Return a release with only the role and the update options.
+
+    These are stored as the user wrote them, even where that is the default, so they start as a document.
+    """
+    commands = {process.name: process.declaration for process in processes if process.is_command}
+    first = [name for name, command in commands.items() if command.get("before-deploy")]
+    role: Data = {
+        "daemons": {process.name: process.declaration for process in processes if not process.is_command},
+        "commands": commands,
+        "update": scheduling.declare_update(services, first),
+    }
+    written = {"daemons": {}, "commands": {}, "role": role}
+    add_update_options(written, project, diagnostics)
+    optional = {
+        "networks": sorted({network for service in services for network in shared_networks(service)}),
+        "backups": hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics)),
+        "no-backup": scheduling.volumes_without_backup(project),
+        "volumes": declare_replication(project, diagnostics),
+    }
+    role |= given(optional)
+    for problem in _schema_problems(role, Role):
+        diagnostics.error(role_position(project, problem.path), problem.text)
+    return ReleaseSpec.read(written)
+
+
+def role_position(project: Project, path: tuple[str | int, ...]) -> Position:
+    """Return the place in the Compose file that an option of the role comes from."""
+    if path[:1] in (("backups",), ("volumes",)):
+        return project.at("volumes", *path[1:2], "x-manor")
+    return project.at("services", *path[1:2], *_source_key(path[2:]))
+
+
+def explain_finding(project: Project, process: str, finding: ConfigIssue) -> str:
+    """Restate what lithos says about a generated config, at the Compose key that it comes from."""
+    name = process if process in project.spec.services else process.removesuffix("-before-deploy")
+    text = finding.text
+    if isinstance(finding, AnonymousVolume):
+        mount_point = str(finding.path[-1])
+        remedy = f"add `{name}-data:{mount_point}` to `volumes`, and declare that volume"
+        text = f"{finding.cause(mount_point)}; to keep it, {remedy}"
+    return f"{project.at('services', name, *_source_key(finding.path))}: {name}: {text}"
+
+
+def _dependency_order(project: Project) -> list[str]:
+    graph = {name: sorted(service.depends_on) for name, service in sorted(project.spec.services.items())}
+    try:
+        return [name for name in graphlib.TopologicalSorter(graph).static_order() if name in graph]
+    except graphlib.CycleError:  # the parser has reported it
+        return list(graph)
+
+
+def _check_name(service: Service, services: dict[str, Service]) -> None:
+    limit = SERVICE_NAME_LENGTH_MAX
+    reason = ""
+    if "before-deploy" in service.extension:
+        limit = limit - len("-before-deploy")
+        reason = ", the limit with `before-deploy`"
+    if len(service.name) > limit:
+        remedy = "shorten it, and keep the old name in `networks.default.aliases`"
+        service.error((), f"the name exceeds {limit} characters{reason}; {remedy}")
+    if service.name.removesuffix("-base") in services.keys() - {service.name}:
+        service.error((), "the name is another service's plus `-base`, which that one's image needs; rename it")
+
+
+def _add_service(native: CompiledProject, service: Service, services: dict[str, Service], base: str) -> list[_Process]:
+    """Add a service's container to the project, and return what runs in it."""
+    _check_name(service, services)
+    if len(service.spec.group_add) > SUPPLEMENTARY_GROUPS_MAX:
+        service.error(("group_add",), f"a service can have {SUPPLEMENTARY_GROUPS_MAX} more groups; list fewer")
+    mounts = native.mounts[service.name] = Mounts(service, native.root, native.sources)
+    overrides = image_overrides(service)
+    config = container_config(service, mounts.volumes)
+    config |= mounts.container_options
+    if mounts.needs_stable_hostname:
+        config.pop("unique-hostname", None)
+    overrides |= given({"mounted": mounts.possible_programs})
+    check_secret_files(service)
+    secrets = SecretArguments(service)
+    overrides = secrets.hide_in_overrides(overrides)
+    hooks = hook_options(service, secrets)
+    mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
+    native.volumes.update({options["name"]: options for options in mounted if "name" in options})
+    _add_config(native, service, config | hooks | {"executable": "/"})
+    container = f"{native.name}-{service.name}"
+    shared = [step for step in mounts.steps if step.tag == "Copy" and step.value.get("shared")]
+    steps = [Tagged("Container", base), *shared, *(step for step in mounts.steps if step not in shared)]
+    native.containers[container] = {"setup": steps, "auto-clean": True}
+    native.labels[container] = service.name
+    if base in native.containers:  # and not in the project's own vagga.yaml
+        native.containers[container]["layered"] = True
+
+    def add_process(name: str, kind: str, overrides: Data, resolved: str, file: str) -> ServiceRecord:
+        header = {"extends": resolved, "kind": kind}
+        text = dump(header | config | (hooks if name == service.name else {}) | secrets.container_options)
+        steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
+        native.images[name] = container
+        return ServiceRecord(config=file, architecture=service.target.restricted_to)
+
+    processes = []
+    if "before-deploy" in service.extension:
+        name = f"{service.name}-before-deploy"
+        try:
+            if name in services:
+                raise ValueError(f"this command needs the name `{name}`; rename that service")
+            written = service.extension["before-deploy"]
+            command = secrets.hide_command(("x-manor", "before-deploy"), extension_command(written), written)
+            hook = {"command": command, "health-check": NO_HEALTH_CHECK}
+        except ValueError as error:
+            service.error(("x-manor", "before-deploy"), str(error))
+        else:
+            declaration = given({"before-deploy": True, "after": scheduling.awaited_daemons(service, services)})
+            files = "/config/before-deploy-image.yaml", "/config/before-deploy.yaml"
+            record = add_process(name, "Command", overrides | hook | mounts.before_deploy_options, *files)
+            processes.append(_Process(name, True, record, declaration))
+    declare = scheduling.declare_command if service.is_command else scheduling.declare_daemon
+    declaration = declare(service, services)
+    kind = "Command" if service.is_command else "Daemon"
+    overrides |= mounts.image_options
+    if service.spec.replicas == 0 and not service.spec.command:  # such as a mere base for other images
+        overrides["optional-command"] = True
+    record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
+    record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
+    record = replace(record, max_retries=migration_retries(service))
+    return [*processes, _Process(service.name, service.is_command, record, declaration)]
+
+
+def _container_format(configs: Iterable[ContainerConfig]) -> int:
+    """Return the format that nodes must read. A project that uses no newer option keeps the release that it has."""
+    return CONTAINER_FORMAT if any(config.discard_output for config in configs) else _USUAL_CONTAINER_FORMAT
+
+
+def _add_config(native: CompiledProject, service: Service, config: Data) -> None:
+    """Read a service's container config as a node will, and report its problems at their Compose keys."""
+    try:
+        native.configs[service.name] = _load_generated(config, ContainerConfig)
+    except ConfigError as invalid:
+        if len(dump(config).encode()) > LITHOS.bytes_max:
+            cause = "its environment, secrets and configs exceed 1 MiB once encrypted"
+            service.error((), f"{cause}; put large files in the image or in a mounted directory")
+            return
+        for problem in invalid.problems:
+            service.error(_source_key(problem.path), problem.text)
+
+
+def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:
+    option = str(path[0]).replace("_", "-") if path else ""
+    return tuple(_SOURCE_KEYS.get(option, option.replace("-", "_")).split("."))
+
+
+def _load_generated(document: Data, schema: type[Any]) -> Any:
+    return load(dump(document).encode(), "generated", schema, LITHOS, warn=lambda _: None).value
+
+
+def _schema_problems(document: Data, schema: type[Any]) -> tuple[Problem, ...]:
+    try:
+        _load_generated(document, schema)
+    except ConfigError as error:
+        return error.problems
+    return ()

@@ -1,0 +1,72 @@
+"""Find the mounted files that not everyone may read. As in Docker, they keep their mode and owner.
+
+All other files get the mode 644 or 755, so that every checkout gives the same image.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+from manor.deploy.compose.bind_sources import SECRET_NAME
+from manor.deploy.compose.git_files import tracked_files
+from manor.deploy.compose.parser.model import Project
+from manor.images.attributes import ID_MAX, Attributes
+from manor.vagga.inputs.context_modes import kept_mode
+from manor.vagga.inputs.file_selection import FileFilter
+
+
+def find_private(project: Project, top: Path, selection: FileFilter | None = None) -> dict[str, Attributes]:
+    """Return the private entries at and, with a `selection`, below a mounted path. The path itself is `.`.
+
+    A mode that the checkout's umask explains is not private, except on an untracked file that is named like a secret.
+    """
+    closed = {path: status for path, status in _walk(top, selection) if not _is_public(status.st_mode)}
+    if not closed:
+        return {}
+    directory = top if top.is_dir() else top.parent
+    sample = _sample_mode(project, directory)
+    private = {path for path, status in closed.items() if kept_mode(status.st_mode & ~0o7000, sample) is not None}
+    files = {path: top / path for path in closed.keys() - private if stat.S_ISREG(closed[path].st_mode)}
+    if secrets := {path: file for path, file in files.items() if SECRET_NAME.search(file.name)}:
+        tracked = {directory / path for path in tracked_files(directory)}
+        private.update(path for path, file in secrets.items() if file not in tracked)
+    return {path: _attributes(closed[path]) for path in sorted(private)}
+
+
+def _sample_mode(project: Project, directory: Path) -> int:
+    """Return a mode that shows the umask. It takes two paths, because either may have been closed on purpose."""
+    compose_file = project.directory / Path(project.file).name
+    return directory.stat().st_mode | (compose_file if compose_file.exists() else project.directory).stat().st_mode
+
+
+def _is_public(mode: int) -> bool:
+    needed = stat.S_IROTH | stat.S_IXOTH if stat.S_ISDIR(mode) else stat.S_IROTH
+    return stat.S_ISLNK(mode) or mode & needed == needed
+
+
+def _attributes(status: os.stat_result) -> Attributes:
+    """Return a file's permissions and owner. An id that no container has becomes root."""
+    uid, gid = (number if number <= ID_MAX else 0 for number in (status.st_uid, status.st_gid))
+    return Attributes(status.st_mode & 0o777, uid, gid)
+
+
+def _walk(top: Path, selection: FileFilter | None) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the selected entries. The build reports those that cannot be read."""
+    with contextlib.suppress(OSError):
+        yield ".", top.stat()
+    prefixes = [""]
+    while selection is not None and prefixes:
+        prefix = prefixes.pop()
+        with contextlib.suppress(OSError), os.scandir(top / prefix) as entries:
+            for entry in entries:
+                path = prefix + entry.name
+                is_directory = entry.is_dir(follow_symlinks=False)
+                if selection.takes(path, is_directory=is_directory):
+                    with contextlib.suppress(FileNotFoundError):
+                        yield path, entry.stat(follow_symlinks=False)
+                    if is_directory:
+                        prefixes.append(f"{path}/")

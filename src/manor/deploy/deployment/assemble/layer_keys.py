@@ -1,0 +1,104 @@
+"""Name the writable layers of a Compose project's services, so that they last as long as Docker's containers would.
+
+Docker recreates a container when its image or its service's settings change. manor's image of a service also holds its
+mounted files, its secrets and what follows from other services, so its name cannot tell that.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from manor.deploy.compose.encryption import Encryptor
+from manor.deploy.compose.parser.model import Data, Project
+from manor.deploy.deployment.assemble.build_inputs import digest_inputs
+from manor.deploy.deployment.assemble.start_times import base_digest
+from manor.deploy.deployment.file_times import mounted_layers
+from manor.deploy.deployment.release import BuiltRelease, BuiltService
+from manor.images.source import shared_layers
+from manor.model.release import ReleaseSpec, ServiceRecord
+
+# These say how the image is obtained, and when or how many containers start.
+_NOT_OF_THE_CONTAINER: Final = ("build", "pull_policy", "scale", "depends_on", "profiles", "develop")
+_TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")  # see vagga's `file_index.py`
+
+
+def record_container_digests(project: Project, root: Path, release: BuiltRelease, encryptor: Encryptor) -> BuiltRelease:
+    """Add each daemon's `container_digest` and `container_inputs`. They are keyed, because settings contain secrets."""
+
+    def with_digests(service: BuiltService) -> ServiceRecord:
+        config = service.config
+        process = config.executable, config.arguments, config.environ, config.workdir, config.user_id, config.group_id
+        settings = _own_settings(project.data["services"][service.name], project.directory, root)
+
+        def digest(image: str) -> str | None:
+            text = json.dumps([image, process, settings], sort_keys=True, default=str)
+            return encryptor.fingerprint(f"container {service.name}", text.encode()) if image else None
+
+        files, inputs = _digest_own_files(service.root), digest_inputs(release, service.record, base_only=True)
+        return replace(service.record, container_digest=digest(files), container_inputs=digest(inputs))
+
+    # An orphan keeps its record.
+    own = {name: record for name, record in release.spec.daemons.items() if name in project.spec.services}
+    return release.with_daemons({service.name: with_digests(service) for service in release.built(own)})
+
+
+def _digest_own_files(root: Path) -> str:
+    """Return a digest of an image without what manor adds, and without times, which differ in each checkout's build."""
+    mounted = mounted_layers(root)
+    own = [layer for name, layer in shared_layers(root).items() if name not in mounted]
+    return " ".join(map(_digest_layer, own)) or base_digest(root)
+
+
+@cache
+def _digest_layer(root: Path) -> str:
+    try:
+        index = (root.parent / "files").read_bytes()
+    except FileNotFoundError:  # its name stands for its content and its times
+        return root.parent.name
+    return hashlib.sha256(_TIME_IN_INDEX.sub(rb"\1", index)).hexdigest()
+
+
+def _own_settings(service: Data, directory: Path, root: Path) -> Data:
+    """Return the settings that make up a service's container, the same in every checkout."""
+
+    def portable(mount: Data) -> Data:
+        if mount.get("type") != "bind" or not Path(mount["source"]).is_relative_to(root):
+            return mount
+        return mount | {"source": os.path.relpath(mount["source"], directory)}
+
+    own = {key: value for key, value in service.items() if key not in _NOT_OF_THE_CONTAINER and key[:2] != "x-"}
+    return own | {
+        "deploy": {key: value for key, value in (service.get("deploy") or {}).items() if key != "replicas"},
+        "volumes": [portable(mount) for mount in service.get("volumes") or ()],
+    }
+
+
+def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> ReleaseSpec:
+    """Give each daemon the `layer_key` of the running one if its container is the same, and otherwise a new one.
+
+    As in `kept_images.py`, another build of the same inputs counts as the same image, unless `pull` asks for it.
+    """
+
+    def is_same(new: ServiceRecord, old: ServiceRecord) -> bool:
+        if not pull and new.container_inputs and old.container_inputs == new.container_inputs:
+            return True
+        return bool(new.container_digest) and old.container_digest == new.container_digest
+
+    def key(new: ServiceRecord, old: ServiceRecord | None) -> str | None:
+        if old is not None and old.image == new.image:
+            return old.layer_key
+        if old is not None and is_same(new, old):
+            # A stored release has no key, and its layers are named after its image.
+            return old.layer_key or old.image
+        return new.container_digest
+
+    daemons = {name: replace(new, layer_key=key(new, running.daemons.get(name))) for name, new in spec.daemons.items()}
+    return replace(spec, daemons=daemons)

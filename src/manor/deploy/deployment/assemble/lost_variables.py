@@ -1,0 +1,150 @@
+"""Notice a deployment that lacks variables which the running release took from an env file or the shell. No I/O.
+
+A variable is lost if the project still refers to it, and it falls back to a default, to no value, or to a file that it
+had overridden. One that is removed from a file which is still read is not lost.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from manor.config.errors import visible
+from manor.deploy.compose.encryption import Encryptor
+from manor.deploy.compose.parser.model import Located, Project, from_disk
+from manor.deploy.compose.parser.variable_usage import SHELL, Sources
+from manor.model.origin import VariableSource
+
+NAMES_SHOWN_MAX: Final = 5
+
+
+def record_sources(project: Project) -> list[VariableSource]:
+    """Return where the variables that the project needs come from, for its release."""
+    usage = project.usage
+    default = project.directory / ".env"
+    names: dict[tuple[bool, Sources], set[str]] = defaultdict(set)
+    for reference in usage.references:
+        if reference.is_needed and reference.sources:
+            sources = reference.sources
+            if sources[0] is not SHELL and default not in usage.files:  # `--env-file` stands in for it
+                sources = (*sources, default)
+            names[False, sources].add(str(reference.name))
+    for service in usage.services:
+        for name, sources in service.sources.items():
+            names[True, sources].add(str(name))
+    recorded = [
+        VariableSource(
+            file=_relative(project, sources[0]),
+            names=sorted(variables),
+            overrides=[_relative(project, source) for source in sources[1:]],
+            is_service_file=is_service_file,
+        )
+        for (is_service_file, sources), variables in names.items()
+    ]
+    return sorted(recorded, key=lambda source: (source.is_service_file, source.file, source.overrides))
+
+
+def find_lost_variables(recorded: Sequence[VariableSource], project: Project) -> list[str]:
+    """Return a hazard for each source of the running release whose variables are lost."""
+    lost: dict[str, set[str]] = defaultdict(set)
+    for source in recorded:
+        find = _lost_from_service_file if source.is_service_file else _lost_references
+        lost[source.file].update(find(source, project))
+    return [_describe_loss(file, names, project) for file, names in sorted(lost.items()) if names]
+
+
+def is_outdated(recorded: Sequence[VariableSource], project: Project) -> bool:
+    """Return whether the record would miss a loss, as after a value has moved from the Compose file to an env file."""
+    in_use = {_relative(project, file) for file in project.env_files}
+    for source in record_sources(project):
+        names = set(source.names)
+        for earlier in recorded:
+            still_applies = earlier.file == source.file or earlier.file not in in_use
+            if still_applies and earlier.is_service_file == source.is_service_file:
+                names.difference_update(earlier.names)
+        if names:
+            return True
+    return False
+
+
+def guess_lost_variables(project: Project, running: Collection[str], encryptor: Encryptor) -> list[str]:
+    """Return a hazard if a release without a record has values in its environment that now fall back.
+
+    `running` has the fingerprints of its encrypted values. They show whether a value is the same, but not its source.
+    """
+    if encryptor.used.keys() >= set(running):
+        return []
+    usage = project.usage
+    unset = [] if usage.files else [reference for reference in usage.references if not reference.has_value]
+    entries = [
+        entry for service in project.data["services"].values() for entry in service.get("environment", {}).items()
+    ]
+    changed = {
+        value.at
+        for name, value in entries
+        if isinstance(value, Located) and encryptor.fingerprint(name, os.fsencode(f"{value}\n")) not in running
+    }
+    lacking = {reference.name for reference in unset if reference.at in changed}
+    if len(encryptor.used) < len(running):
+        passed_through = {name for name, value in entries if value is None}
+        lacking.update(reference.name for reference in unset if reference.name in passed_through)
+        lacking.update(_relative(project, file) for service in usage.services for file in service.missing)
+    if not lacking:
+        return []
+    problem = f"this deployment lacks {_listed(lacking)}, and the last one gave its services other values"
+    return [f"{problem}; if those came from an env file or the shell, provide them again"]
+
+
+def _lost_references(source: VariableSource, project: Project) -> Iterator[str]:
+    is_read = source.file in (_relative(project, file) for file in project.usage.files)
+    names = set(source.names)
+    references = [reference for reference in project.usage.references if reference.name in names]
+    with_value = {(reference.name, reference.sources) for reference in references if reference.has_value}
+    for reference in references:
+        has_value = (reference.name, reference.sources) in with_value
+        falls_back = not has_value or _is_overridden(source, reference.sources, project)
+        is_emptied_by_shell = reference.sources[:1] == (SHELL,)  # as CI systems pass a secret that they lack
+        if falls_back and (not is_read or is_emptied_by_shell):
+            yield reference.name
+
+
+def _lost_from_service_file(source: VariableSource, project: Project) -> Iterator[str]:
+    """Only an optional file can be missing in silence. The Compose file may have given it another name."""
+    is_named = source.file in (_relative(project, file) for file in project.env_files)
+    for service in project.usage.services:
+        missing = [_relative(project, file) for file in service.missing]
+        if source.file in missing or (missing and not is_named):
+            for name in set(source.names) - service.own:
+                if name not in service.sources or _is_overridden(source, service.sources[name], project):
+                    yield name
+
+
+def _is_overridden(source: VariableSource, present: Sources, project: Project) -> bool:
+    """Return whether a value now comes from a file that the recorded source took precedence over."""
+    return bool(present) and _relative(project, present[0]) in source.overrides
+
+
+def _describe_loss(file: str, names: Collection[str], project: Project) -> str:
+    if project.file_source is from_disk:
+        remedy = "provide that file, or set the same values" if file else "set the same values, there or in .env"
+    else:
+        words = f"push {shlex.quote(file)}" if file else f"set {min(names)}"
+        command = f"manor env {words} -p {project.name}"
+        remedy = f"if that is intended, deploy once with --yes; otherwise see `{command}`"
+    return (
+        f"the last deployment took {_listed(names)} from {visible(file) or 'the shell'}, and this one would fall back"
+        f" to a default or to nothing; {remedy}"
+    )
+
+
+def _listed(names: Collection[str]) -> str:
+    shown = ", ".join(map(visible, sorted(names)[:NAMES_SHOWN_MAX]))
+    return shown if len(names) <= NAMES_SHOWN_MAX else f"{shown} and {len(names) - NAMES_SHOWN_MAX} more"
+
+
+def _relative(project: Project, source: Path | None) -> str:
+    return "" if source is SHELL else visible(os.path.relpath(source, project.directory))

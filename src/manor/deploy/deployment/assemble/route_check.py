@@ -1,0 +1,98 @@
+"""Check the domains and published ports of releases before `manor deploy` changes anything."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from manor.config.findings import Finding, Severity
+from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import fetch_schedule
+from manor.deploy.deployment.queries import fetch_default_sandbox
+from manor.deploy.deployment.release import BuiltRelease
+from manor.deploy.deployment.routes import role_routes, routes_of
+from manor.http.client import Client, Refused
+from manor.model.allowances import Allowances
+from manor.model.ingress.routes import Route, grant, sandbox_problem
+from manor.model.network.allocation import PORTS_PER_ROLE_MAX
+from manor.model.network.service_map import NODE_PORTS
+from manor.model.release import ServiceRecord
+from manor.model.responses import RoleInfo
+
+PORTS_PER_CLUSTER_MAX: Final = len(NODE_PORTS) - 1  # the overlay network's tunnel takes one
+
+
+def check_release_routes(
+    agent: Client | Connection, releases: Sequence[BuiltRelease], roles: Mapping[str, RoleInfo]
+) -> Iterator[Finding]:
+    """Refuse too many ports, routes that conflict, and those that the sandbox forbids."""
+    declaring = [release for release in releases if not roles.get(release.name, RoleInfo()).is_in_roles_file]
+    wanted = [route for release in declaring for route in routes_of(release)]
+    counts = {release.name: _count_ports(release) for release in declaring}
+    for name, count in counts.items():
+        if count > PORTS_PER_ROLE_MAX:
+            problem = f"its services and their images have {count} ports, and a project can have {PORTS_PER_ROLE_MAX}"
+            yield Finding(Severity.ERROR, f"{problem}; list fewer, or build the images with a smaller EXPOSE", name)
+    yield from _check_cluster_ports(agent, counts)
+    if problems := route_problems(agent, counts.keys(), wanted):
+        yield Finding(Severity.ERROR, "\n".join(f"{route.service}: {text}" for route, text in problems.items()))
+
+
+def _check_cluster_ports(agent: Client | Connection, counts: Mapping[str, int]) -> Iterator[Finding]:
+    """Yield an error unless the other roles leave enough node ports for these roles' port counts."""
+    needed = sum(counts.values())
+    if not needed:
+        return
+    try:
+        services = fetch_schedule(agent).network.services
+    except Refused as error:
+        if error.status != 404:  # a new cluster has no schedule yet
+            raise
+        return
+    others = [service for name, service in services.items() if name.partition("/")[0] not in counts]
+    free = PORTS_PER_CLUSTER_MAX - sum(len(service.ports) for service in others)
+    if needed > free:
+        problem = f"the services have {needed} ports, and {free} of the cluster's {PORTS_PER_CLUSTER_MAX} are free"
+        yield Finding(Severity.ERROR, f"{', '.join(counts)}: {problem}; list fewer, here or in another project")
+
+
+def _count_ports(release: BuiltRelease) -> int:
+    """Return the number of a role's ports, with those that images expose."""
+    ports = {(route.service, route.target_port.removesuffix("/tcp")) for route in routes_of(release)}
+    for name, daemon in release.spec.declared("daemons").items():
+        listen = daemon.get("listen")
+        if listen is None:
+            listen = release.spec.daemons.get(name, ServiceRecord()).exposed_ports
+        ports.update((f"{release.name}/{name}", str(port).removesuffix("/tcp")) for port in listen)
+    return len(ports)
+
+
+def route_problems(agent: Client | Connection, names: Collection[str], wanted: Sequence[Route]) -> dict[Route, str]:
+    """Return why the cluster would refuse routes, if they replaced those of the roles in `names`."""
+    if not wanted:
+        return {}
+    schedule = fetch_schedule(agent)
+    held = [route for route in schedule.routes if route.role not in names]
+    problems = grant([*held, *wanted], held, schedule.allowed_domains)[1]
+    default = fetch_default_sandbox(agent)
+    allowances = {role: default.allowances_of(role) for role in {route.role for route in wanted}}
+    for route in wanted:
+        allowed = allowances[route.role]
+        if allowed and (problem := sandbox_problem(route, allowed)):
+            problems[route] = problem
+        elif allowed and route.host_mode and not allowed.direct_ports:
+            command = Allowances(direct_ports=True).command(route.role)
+            problems[route] = (
+                f"the sandbox does not allow `mode: host`; remove it, or have an administrator run `{command}`"
+            )
+    return problems
+
+
+def check_routes_of_orphans(project: str, role: Mapping[str, Any], orphans: Collection[str]) -> Iterator[Finding]:
+    """Yield an error if a service, perhaps a renamed one, needs a domain or port that a kept orphan still has."""
+    routes = [(str(route), route.service.partition("/")[2]) for route in role_routes(project, role)]
+    held = {route: service for route, service in routes if service in orphans}
+    for route, service in routes:
+        if route in held and service not in orphans:
+            problem = f"`{service}` needs {route}, which the removed service `{held[route]}` still has"
+            yield Finding(Severity.ERROR, f"{problem}; deploy with --remove-orphans to move it")

@@ -1,0 +1,1 @@
+"""lithos' files as frozen structs: the four kinds of config, container records, status.json and logs."""

@@ -1,4 +1,0 @@
-"""Find a container's database servers: `running.py` observes them, and `servers.py` expects those that a command names.
-
-`instance/database_lock.py` acts on both.
-"""

@@ -1,0 +1,147 @@
+"""A restored database accepts the passwords that its service is deployed with."""
+
+import pyrage
+import pytest
+
+from manor.data.backup import databases, inside, restore, take
+from manor.data.backup.logins import try_logins
+from manor.data.backup.model import LoginTrial
+from manor.lithos.process_config import encrypt_secret
+from tests.data.backup.test_dumps import MARIADB, MYSQL, POSTGRES, PSQL, Database
+from tests.data.backup.test_methods import SERVERS, node  # noqa: F401
+from tests.data.backup.test_node import KEY
+from tests.lithos.conftest import guest, machine  # noqa: F401
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(900)]
+NEW = r"it's\\ $new"
+
+
+def deploy(database, old, new):
+    """Change the service's variables, as a deployment would."""
+    config = database.machine.images / "shop/v1/config/app.yaml"
+    assert old in config.read_text()
+    config.write_text(config.read_text().replace(old, new))
+
+
+def restore_and_read_notes(database, snapshot):
+    restore.stage(database.node, snapshot, KEY, "transfer")
+    notes = restore.read_notes(database.node.target(KEY))
+    database.machine.stop()
+    restore.Volume(database.node.target(KEY).path).activate("transfer")
+    database.start()
+    return notes
+
+
+def find_refused(database, **variables):
+    """Return the users that cannot log in with the service's variables, and with these."""
+    key = pyrage.x25519.Identity.from_str((database.machine.root / "default.key").read_text().strip())
+    encrypted = {
+        name: encrypt_secret(str(key.to_public()), "shop", f"{value}\n".encode()) for name, value in variables.items()
+    }
+    refused = try_logins(
+        database.node.master, LoginTrial(sandbox="shop", instances=["shop/app.0"], variables=encrypted)
+    )
+    return refused.present, refused.wanted
+
+
+def test_postgres_tries_other_logins_as_its_clients_would(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="")
+    database = Database(machine, node, request, start, PSQL, "POSTGRES_USER: shop, POSTGRES_PASSWORD: one")
+    rules = "local all all trust\nhost all all 127.0.0.1/32 trust\nhost all all all scram-sha-256\n"
+    (node.target(KEY).path / "pg_hba.conf").write_text(rules)
+    database.query("alter role shop password $$one$$; select pg_reload_conf()")
+    assert find_refused(database, POSTGRES_USER="shop", POSTGRES_PASSWORD="it's $two") == ([], ["shop"])
+    assert find_refused(database, POSTGRES_PASSWORD="one") == ([], ["postgres"])
+    database.query("alter role shop password $x$it'\\''s $two$x$")
+    assert find_refused(database, POSTGRES_USER="shop", POSTGRES_PASSWORD="it's $two") == (["shop"], [])
+
+
+def test_postgres_gets_a_changed_password_and_keeps_one_that_was_set_by_hand(machine, node, request):  # noqa: F811
+    start = POSTGRES.format(options="")
+    database = Database(machine, node, request, start, PSQL, "POSTGRES_USER: shop, POSTGRES_PASSWORD: unused")
+    database.query("alter role shop password $$by hand$$")
+    rules = "host all all 127.0.0.1/32 trust\nhost all all 127.0.0.2/32 scram-sha-256\nlocal all all scram-sha-256\n"
+    (node.target(KEY).path / "pg_hba.conf").write_text(rules)
+    snapshot = take.back_up(node, KEY)
+
+    def accepts(user, password):
+        return database.run(f'PGPASSWORD="{password}" psql -w -U {user} postgres -c "select 1"').returncode == 0
+
+    assert restore_and_read_notes(database, snapshot).logins == ""
+    assert accepts("shop", "by hand")
+
+    deploy(
+        database,
+        "POSTGRES_USER: shop, POSTGRES_PASSWORD: unused",
+        f'POSTGRES_USER: staging, POSTGRES_PASSWORD: "{NEW}"',
+    )
+    assert restore_and_read_notes(database, snapshot).logins == "`staging`"
+    assert accepts("staging", "$POSTGRES_PASSWORD") and not accepts("staging", "by hand")
+    assert (node.target(KEY).path / "pg_hba.conf").read_text() == rules
+
+    deploy(database, "/data -c", "/data -c hba_file=/wal/rules -c")
+    (node.target("shop/wal").path / "rules").write_text(rules)
+    notes = restore_and_read_notes(database, snapshot)
+    assert notes.has_other_logins and "does not run on it" in notes.login_failure
+
+
+def test_a_server_that_exits_during_a_question_is_reported_as_exited(machine, node, request, monkeypatch):  # noqa: F811
+    database = Database(machine, node, request, POSTGRES.format(options=""), PSQL, "POSTGRES_PASSWORD: one")
+    snapshot = take.back_up(node, KEY)
+    deploy(database, "POSTGRES_PASSWORD: one", "POSTGRES_PASSWORD: two")
+
+    def kill_server(target, container, *_, **__):
+        inside.run(target, container, ["/bin/sh", "-c", "kill -KILL -1; sleep 60"])
+
+    monkeypatch.setattr(databases, "takes_connections", kill_server)
+    restore.stage(node, snapshot, KEY, "transfer")
+    assert restore.read_notes(node.target(KEY)).login_failure.startswith("app does not run on it: it has exited")
+
+
+def test_mariadb_gets_the_deployed_passwords(machine, node, request):  # noqa: F811
+    start = MARIADB.format(options="").replace("--no-defaults ", "")
+    variables = "MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: s3cret"
+    database = Database(machine, node, request, start, MYSQL, variables)
+    database.query("delete from mysql.global_priv where user = space(0)")  # the official image has no anonymous user
+    snapshot = take.back_up(node, KEY)
+    deploy(
+        database,
+        variables,
+        f'MARIADB_DATABASE: shop, MARIADB_ROOT_PASSWORD: "{NEW}", MARIADB_USER: app, MARIADB_PASSWORD: two',
+    )
+    database.client = 'mariadb -p"$MARIADB_ROOT_PASSWORD" shop -Ne'
+    assert restore_and_read_notes(database, snapshot).logins == "`root`, `app`"
+    assert database.run("mariadb -h127.0.0.1 -uapp -ptwo shop -e 'select * from t'").returncode == 0
+    assert database.run("mariadb -ps3cret -e 'select 1'").returncode == 1
+    assert not (node.target(KEY).path / "my.cnf").exists()
+    assert find_refused(database, MYSQL_USER="app", MYSQL_PASSWORD="two") == ([], [])
+    assert find_refused(database, MARIADB_ROOT_PASSWORD="s3cret", MARIADB_USER="app", MARIADB_PASSWORD="one") == (
+        [],
+        ["root", "app"],
+    )
+
+
+MYSQL_8 = """
+rm /usr/bin/mariadb
+options='--user=root --datadir=/data/db --mysqlx=0 --bind-address=0.0.0.0'
+if [ ! -d db ]; then
+    echo "create database shop; alter user root@localhost identified by '$SECRET';" | sed 's/; /;\\n/' > /tmp/init.sql
+    mysqld $options --initialize-insecure --init-file=/tmp/init.sql
+fi
+exec mysqld $options
+"""
+
+
+@pytest.mark.backups
+@pytest.mark.skipif(not SERVERS, reason="MANOR_TEST_SERVERS is not set")
+def test_mysql_gets_the_deployed_passwords(machine, node, request):  # noqa: F811
+    variables = "MYSQL_DATABASE: shop, MYSQL_ROOT_PASSWORD: s3cret"
+    client = "MYSQL_PWD=$MYSQL_ROOT_PASSWORD mysql -uroot shop -Ne"
+    database = Database(machine, node, request, MYSQL_8, client, variables, "mysql")
+    snapshot = take.back_up(node, KEY)
+    deploy(
+        database, variables, f'MYSQL_DATABASE: shop, MYSQL_ROOT_PASSWORD: "{NEW}", MYSQL_USER: app, MYSQL_PASSWORD: two'
+    )
+    assert restore_and_read_notes(database, snapshot).logins == "`root`, `app`"
+    assert database.run("mysql -uapp -ptwo shop -e 'create table t (n int)'").returncode == 0
+    assert database.run("mysql -uroot -ps3cret -e 'select 1'").returncode == 1

@@ -1,0 +1,41 @@
+"""Installing on Windows, from a clone made there, and on a Python without lupa."""
+
+import shutil
+import subprocess
+import sys
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+
+from manor.deploy.packaging.sources import SHARE
+from manor.verwalter.scheduler import engines
+
+
+def test_windows_is_told_to_use_wsl():
+    script = "import sys; sys.platform = 'win32'; sys.modules['posix'] = None; import manor.cli"
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    (line,) = result.stderr.splitlines()
+    assert result.returncode == 1 and "install manor in WSL" in line
+
+
+@pytest.mark.system
+def test_git_for_windows_keeps_line_ends(tmp_path):
+    for name in (".gitattributes", "scripts/build-web"):
+        shutil.copy(SHARE / name, tmp_path)
+    script = "git init -q; git add .; git -c core.autocrlf=true checkout-index -a --prefix=clone/"
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
+    assert (tmp_path / "clone/build-web").read_bytes() == (SHARE / "scripts/build-web").read_bytes()
+
+
+def test_lupa_is_required_only_where_it_has_a_wheel():
+    declared = tomllib.loads((SHARE / "pyproject.toml").read_text())["project"]["dependencies"]
+    (lupa,) = [Requirement(line) for line in declared if line.startswith("lupa")]
+    assert [lupa.marker.evaluate({"python_version": python}) for python in ("3.14", "3.15")] == [True, False]
+
+
+def test_a_lua_scheduler_without_lupa_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "lupa", None)
+    monkeypatch.delitem(sys.modules, "manor.verwalter.scheduler.lua_engine", raising=False)
+    with pytest.raises(engines.SchedulerLoadFailed, match="`lua` extra"):
+        engines.load(engines.Sources(directory="here", files={"main.lua": b""}))

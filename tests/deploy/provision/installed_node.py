@@ -1,0 +1,32 @@
+"""A login whose /usr/lib/manor is a directory that looks like some release's, and runs this checkout's code."""
+
+import sys
+
+from manor.deploy.provision.remote import THIS_MACHINE, Remote
+from manor.model.protocol import PROTOCOL
+
+# Notes that it has started, and gives it the lithos config of this directory.
+PYTHON = """#!{python}
+import pathlib, runpy, sys
+from manor.lithos import process_config
+process_config.DEFAULT_MASTER_CONFIG = pathlib.Path("{home}/master.yaml")
+del sys.argv[:2]
+with open("{home}/started", "a") as log:
+    print(sys.argv[0], file=log)
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+
+
+def installed_node(home, protocol=PROTOCOL):
+    """With `protocol=None` it has no such file, like 1.1.0."""
+    (home / "bin").mkdir(parents=True)
+    (home / "bin/python3").write_text(PYTHON.format(python=sys.executable, home=home))
+    (home / "bin/python3").chmod(0o755)
+    if protocol is not None:
+        (home / "protocol").write_text(f"{protocol}\n")
+
+    class Node(Remote):
+        def _shell(self, script, options=()):
+            return ["sh", "-c", script.replace("/usr/lib/manor", str(home)).replace("echo sudo -n", "true")]
+
+    return Node(THIS_MACHINE)
