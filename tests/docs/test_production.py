@@ -7,7 +7,8 @@ import pytest
 
 from manor.cli import doctor
 from manor.cli.doctor import cluster as checks
-from manor.cli.doctor import problems, production
+from manor.cli.doctor import cluster as cluster_checks
+from manor.cli.doctor import production
 from manor.config.errors import ManorError
 from manor.data.backup.protocol import Response
 from manor.data.volume_operations.access import VolumeAccess
@@ -59,7 +60,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(Cluster, "any_agent", lambda *_: agent)
     monkeypatch.setattr(VolumeAccess, "schedule", lambda _: schedule())
     monkeypatch.setattr(BackupNodes, "call", respond)
-    monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[]))
+    monkeypatch.setattr(cluster_checks, "fetch_problems", lambda _: SimpleNamespace(problems=[]))
     monkeypatch.setattr(production, "list_receivers", lambda _: site.receivers)
     return site
 
@@ -116,7 +117,7 @@ def test_an_item_that_cannot_be_checked_does_not_pass(site, capsys, monkeypatch,
 @pytest.mark.parametrize("cluster", ["default", "root@node1"])
 def test_a_critical_problem_of_manor_status_fails_the_check(site, capsys, monkeypatch, cluster, severity, status):
     problem = Problem(kind="node_dead", severity=severity, message="node2 is dead", remedy="", since=0)
-    monkeypatch.setattr(problems, "fetch_problems", lambda _: SimpleNamespace(problems=[problem]))
+    monkeypatch.setattr(cluster_checks, "fetch_problems", lambda _: SimpleNamespace(problems=[problem]))
     assert doctor.main(["--cluster", cluster]) == status
     assert re.search(f"(?m)^{severity} .*node2 is dead", capsys.readouterr().out)
     doctor.main(["--cluster", cluster, "--json"])

@@ -11,7 +11,7 @@ import sys
 import msgspec
 import pytest
 
-from manor.deploy.compose.passwords import hash_password
+from manor.deploy.compose.routes import hash_password
 from manor.ingress.plan import IngressPlan
 from manor.ingress.runner import Nginx
 from manor.ingress.stored_plan import decode_plan, encode_plan

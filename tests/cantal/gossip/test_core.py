@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from manor.cantal.gossip import settings as bounds
-from manor.cantal.gossip.broadcast_queue import BroadcastQueue
+from manor.cantal.gossip.broadcast import BroadcastQueue
 from manor.cantal.gossip.codec import Codec
 from manor.cantal.gossip.core import Gossip
 from manor.cantal.gossip.messages import (

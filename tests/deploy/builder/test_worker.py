@@ -201,7 +201,7 @@ def test_the_filter_adds_only_nesting_to_that_of_containers():
     """Without a filter, the kernel would answer EINVAL or EFAULT to these empty calls."""
     script = """
 import ctypes, errno
-from manor.deploy.builder.syscall_filter import compiled_filter
+from manor.deploy.builder.sandbox import compiled_filter
 from manor.host.kernel import process
 libc, numbers = ctypes.CDLL(None, use_errno=True), ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name
 process.set_seccomp_filter(compiled_filter())

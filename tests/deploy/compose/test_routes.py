@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.config.errors import ConfigError
-from manor.deploy.compose.passwords import hash_password
+from manor.deploy.compose.routes import hash_password
 from manor.deploy.compose.service import NOT_ENCRYPTED_YET
 from manor.deploy.compose.traefik.rules import Match, parse_rule
 from manor.deploy.deployment.assemble.route_check import route_problems

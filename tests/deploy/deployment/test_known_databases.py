@@ -4,10 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.deploy.deployment.known_databases import follow_data
 from manor.deploy.deployment.plan.planner import make_plan
 from manor.deploy.deployment.plan.steps import Wanted
-from manor.deploy.deployment.state import fetch_state
+from manor.deploy.deployment.state import fetch_state, follow_data
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.model.views.guarantees import Effect, Topic

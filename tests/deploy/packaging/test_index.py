@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from manor.deploy.packaging.wheels import unpack_wheels
+from manor.deploy.packaging.deb import unpack_wheels
 from tests.vagga.steps.test_settings import publish
 
 

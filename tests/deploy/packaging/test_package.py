@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.deploy.packaging import archive, sources, targets, wheels
+from manor.deploy.packaging import archive, deb, sources, targets
 from manor.deploy.packaging.archive import File
 from tests.portable.client import bare_environment
 
@@ -51,7 +51,7 @@ def test_the_version_depends_on_content_and_commit_only(tmp_path, monkeypatch):
 
 
 def test_nodes_get_all_runtime_dependencies_and_no_development_tools():
-    text = wheels.runtime_requirements((sources.SHARE / "requirements.lock").read_text())
+    text = deb.runtime_requirements((sources.SHARE / "requirements.lock").read_text())
     names = set(re.findall(r"(?m)^([\w-]+)==", text))
     declared = tomllib.loads((sources.SHARE / "pyproject.toml").read_text())["project"]["dependencies"]
     assert names >= {re.match(r"[\w-]+", line)[0] for line in declared} | {"cffi", "pycparser"}

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
+from manor.cli.doctor.cluster import check_encryption, lost_addresses, stale_endpoints
 from manor.deploy.provision import network_plan
 from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.deploy.provision.errors import SetupFailed

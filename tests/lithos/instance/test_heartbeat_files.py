@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.lithos.instance.heartbeat_files import HeartbeatFiles
+from manor.lithos.instance.health_checks import HeartbeatFiles
 from tests.wrong_clock import MONTH_S
 
 

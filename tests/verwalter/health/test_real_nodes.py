@@ -7,7 +7,7 @@ import pytest
 from prometheus_client.multiprocess import MultiProcessCollector
 
 from manor.cli import verwalter_ctl as ctl
-from manor.cli.doctor.problems import check_problems
+from manor.cli.doctor.cluster import check_problems
 from manor.cli.nodes import status
 from manor.deploy.client.problems import fetch_problems
 from manor.deploy.client.usage import fetch_usage

@@ -9,18 +9,20 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Final
 
-from manor.cli.doctor.addresses import check_encryption, lost_addresses, stale_endpoints
-from manor.cli.doctor.problems import check_problems
 from manor.cli.doctor.production import check_production
 from manor.cli.doctor.self_test import SKIP_VARIABLE, check_members
 from manor.cli.remote import connect_all
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.config.findings import Finding, Severity
+from manor.deploy.client.problems import fetch_problems, format_remedy
+from manor.deploy.provision.addresses import clear_text_warning, is_ipv6, is_private, ranked_addresses
 from manor.deploy.provision.clusters import Cluster
 from manor.deploy.provision.fault_tolerance import fault_tolerance
 from manor.deploy.provision.preflight import CLOCK_WARNING_S, FACTS_SCRIPT, PORTS, Facts, parse_facts
 from manor.deploy.provision.remote import Remote
+from manor.deploy.provision.wireguard import ssh_destination
 from manor.host.shell import shell_script
+from manor.http.client import NoConnection
 
 
 def check_cluster(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
@@ -120,6 +122,62 @@ def check_connectivity(remote: Remote, looked: Sequence[Facts]) -> Iterator[Find
         address, _, port = target.partition("/")
         text = f"cannot reach {PORTS[int(port)]} at {address}:{port} over TCP"
         yield Finding(Severity.ERROR, text, f"{remote.login}: network")
+
+
+def check_encryption(cluster: Cluster, _remotes: Sequence[Remote]) -> Iterator[Finding]:
+    if warning := clear_text_warning(cluster.file.hosts):
+        yield Finding(Severity.WARNING, warning, "encryption")
+
+
+def lost_addresses(cluster: Cluster, nodes: Sequence[Facts]) -> dict[str, Finding]:
+    """Return a finding, by login, for each node that no longer has the address at which the others know it."""
+    saved = {host.login: host.address for host in cluster.file.hosts}
+    findings = {}
+    for node in nodes:
+        address = saved.get(node.login)
+        if address and not is_ipv6(address) and address not in (*node.interfaces, "0.0.0.0"):
+            present = ", ".join(ranked_addresses(node)) or "no IPv4 address"
+            text = f"has {present}, but no longer its cluster address {address}"
+            findings[node.login] = Finding(Severity.ERROR, text, f"{node.login}: address", "run `manor setup`")
+    return findings
+
+
+def stale_endpoints(cluster: Cluster, nodes: Sequence[Facts]) -> Iterator[Finding]:
+    """Warn of each node whose WireGuard endpoint is no longer its public address.
+
+    WireGuard follows a node to its new public address, but forgets it when the other nodes restart.
+    """
+    saved = {host.login: host.wireguard.host for host in cluster.file.hosts if host.wireguard is not None}
+    for node in nodes:
+        endpoint = saved.get(node.login)
+        if endpoint is None or is_ipv6(endpoint) or endpoint in node.interfaces:
+            continue
+        present = {*node.interfaces, ssh_destination(cluster, node.login)}
+        public = ", ".join(sorted(address for address in present if not is_private(address)))
+        if public and endpoint not in present:
+            text = f"has {public}, but its WireGuard endpoint is {endpoint}"
+            yield Finding(Severity.WARNING, text, f"{node.login}: address", "if that has changed, run `manor setup`")
+
+
+def check_problems(cluster: Cluster, remotes: Sequence[Remote]) -> Iterator[Finding]:
+    """Report the cluster's problems. A critical one fails the check, as it fails `manor status`."""
+    if {host.login for host in cluster.file.hosts}.isdisjoint(remote.login for remote in remotes):
+        return  # machines that are not nodes yet
+    try:
+        problems = fetch_problems(cluster.any_agent()).problems
+    except NoConnection as error:
+        remedy = "check `systemctl status verwalter`, and that `sshd -T` allows TCP forwarding"
+        yield Finding(Severity.CRITICAL, f"health is unknown: {error}", "cluster", remedy)
+        return
+    except ManorError as error:
+        yield Finding(Severity.CRITICAL, f"health is unknown: {error}", "cluster")
+        return
+    for problem in problems:
+        severity = Severity.CRITICAL if problem.severity == "critical" else Severity.WARNING
+        remedy = visible(format_remedy(problem, cluster.name))
+        yield Finding(severity, visible(problem.message), f"cluster: {problem.kind}", remedy)
+    if not problems:
+        yield Finding(Severity.PASSED, "no problems", "cluster")
 
 
 CLUSTER_CHECKS: Final[tuple[Callable[[Cluster, Sequence[Remote]], Iterator[Finding]], ...]] = (

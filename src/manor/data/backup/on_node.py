@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from functools import partial
 from typing import Final, assert_never
 
@@ -12,6 +13,7 @@ from manor.data.backup.continuous import maintenance
 from manor.data.backup.continuous.jobs import Outcome, call_within
 from manor.data.backup.continuous.later_files import last_change
 from manor.data.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
+from manor.data.backup.isolated import resolve_daemons
 from manor.data.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, failure_of
 from manor.data.backup.node import Node
 from manor.data.backup.protocol import BackupRequest, Response
@@ -19,12 +21,13 @@ from manor.data.backup.repository_access import check_access
 from manor.data.backup.restic import BACKUP_TAG, backups_among
 from manor.data.backup.restore_points import POINT_TAG, points_among
 from manor.data.backup.stored_env import list_env_backups, read_env_backup
-from manor.data.backup.unnamed_data import find_unnamed_data
 from manor.host.backup_settings import Repository
 from manor.host.kernel.files import is_output_closed
+from manor.host.lithos_files.container import DataVolume, Persistent
 from manor.host.volumes.attached import NotAttached
 from manor.host.volumes.presence import OutdatedCopy
 from manor.model.backup_status import UNSAFE
+from manor.model.views.protection import UnnamedData
 from manor.verwalter.backup_files import read_backup_status
 
 _CATCH_UP_WITHIN_S: Final = 180.0
@@ -146,3 +149,21 @@ def respond(request: BackupRequest) -> Response:
         return perform(Node(), request)
     except (ManorError, OSError) as error:
         return Response(failure=failure_of(error))
+
+
+def find_unnamed_data(node: Node) -> Iterator[UnnamedData]:
+    """Yield the writable mounts of the daemons whose images this node has, also of stopped ones.
+
+    A job is left out, because its anonymous volumes end with each run. Raises ManorError, OSError.
+    """
+    schedule = node.schedule()
+    for project, role in schedule.roles.items():
+        slot = schedule.slots_of(project).get(schedule.partial_state_of(project).slot)
+        if slot is None or role.sandbox is None or not role.is_deployed:
+            continue
+        for instance in resolve_daemons(node.master, role.sandbox, slot.daemons):
+            for path, mount in instance.container.volumes.items():
+                is_anonymous = isinstance(mount, DataVolume) and mount.name is None and not mount.read_only
+                if is_anonymous or isinstance(mount, Persistent):
+                    service = instance.name.process
+                    yield UnnamedData(sandbox=role.sandbox, service=service, path=path, is_anonymous=is_anonymous)

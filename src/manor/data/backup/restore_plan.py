@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -18,9 +19,7 @@ from manor.data.backup.choice.uncovered import UnsavedContent, describe_nearest_
 from manor.data.backup.history import THIS_CLUSTER, UnclearChoice, format_time
 from manor.data.backup.model import END_OF_TIME_MS, STORED, BackupSnapshot, is_future
 from manor.data.backup.mount_names import find_renames, rename_snapshots, require_same_layout
-from manor.data.backup.restorable_copies import require_own_directories, without_homeless_copies
-from manor.data.backup.restore_placement import place_volumes
-from manor.model.volumes.node_copies import node_of_copy
+from manor.model.volumes.node_copies import copy_on, node_of_copy, shared_name
 
 _WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
 
@@ -212,3 +211,87 @@ def _starts_empty(
     elif has_backups:
         plan.warnings.append(f"{source} is no longer backed up, and is left as it is; name it to restore it")
     return False
+
+
+def without_homeless_copies(
+    sources: Collection[str], request: RestoreRequest, facts: ClusterFacts, plan: RestorePlan
+) -> list[str]:
+    """Return the volumes that have a place to go, and name the others in the plan. Raises UnclearChoice if none has.
+
+    A copy goes back to its own node. Only the user can say which other node should get it instead.
+    """
+    obstacles = {source: _find_obstacle(source, request, facts) for source in sorted(sources)}
+    kept = [source for source, obstacle in obstacles.items() if not obstacle]
+    for source, obstacle in obstacles.items():
+        if not obstacle:
+            continue
+        if not kept:
+            raise UnclearChoice(f"{source} cannot be restored {obstacle}")
+        is_expected = request.scope == "lost" or shared_name(source) in map(shared_name, kept)
+        (plan.warnings if is_expected else plan.hazards).append(f"{source} is not restored {obstacle}")
+    return kept
+
+
+def _find_obstacle(source: str, request: RestoreRequest, facts: ClusterFacts) -> str:
+    target = request.target_of(source)
+    node, shared = node_of_copy(target), shared_name(target)
+    if node and node not in facts.inventory.live_nodes:
+        into = f" -p {request.into}" if request.into else ""
+        command = f"manor backup restore {source}{into} --node NODE"
+        return f"on {node}, which is not a live node; `{command}` replaces another node's copy with it"
+    if node and shared in facts.pins and facts.pins[shared].host == node:
+        return f"on {node}, whose copy has become the volume {shared}; name it with -p to get it in another project"
+    return ""
+
+
+def require_own_directories(steps: Sequence[RestoreStep]) -> None:
+    """Raise UnclearChoice if a volume and a node's copy of that name would both be restored to that node."""
+    copies = {step.volume for step in steps if node_of_copy(step.volume)}
+    for step in steps:
+        if (copy := copy_on(step.volume, step.node)) in copies - {step.volume}:
+            raise UnclearChoice(f"{step.volume} and {copy} have the same directory; restore the volumes one by one")
+
+
+def place_volumes(
+    chosen: Mapping[str, BackupSnapshot | None], request: RestoreRequest, facts: ClusterFacts
+) -> dict[str, str]:
+    """Return the node for each volume.
+
+    A live volume stays on its node. The others join those that they shared a node with, or else the project's others.
+    Volumes that were apart return to their nodes if those exist, because constraints may have put them there.
+    """
+    live_nodes = facts.inventory.live_nodes
+    usable = live_nodes - set(facts.draining) or live_nodes
+    nodes = {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.condition(key) != "lost"}
+    nodes |= {key: facts.pins[key].host for key in chosen if key in facts.pins and facts.pins[key].is_movable}
+    nodes |= {key: node_of_copy(key) for key in chosen if node_of_copy(key)}
+    for key in chosen:  # a shipped directory goes where its service runs
+        if hosts := facts.inventory.unwritten.get(key, set()) & live_nodes:
+            nodes[key] = min(hosts)
+    origins = {key: snapshot.node for key, snapshot in chosen.items() if snapshot is not None}
+    successors = {origins[key]: node for key, node in nodes.items() if key in origins and not node_of_copy(key)}
+    homeless = {key: facts.pins[key].host if key in facts.pins else origins[key] for key in chosen if key not in nodes}
+    homes = Counter(facts.hosts_of(request.target_of(request.name).partition("/")[0]))
+    restored_homes: Counter[str] = Counter()
+    for key, origin in sorted(homeless.items(), key=lambda item: item[1] not in usable):
+        ruled_out = set(facts.unsuitable.get(key, ())) - {origin}
+        suitable = usable - ruled_out or usable
+        own = [origin] if key in facts.pins else []
+        candidates = [*own, *_fullest_first(homes), origin, *_fullest_first(restored_homes), min(suitable)]
+        default = successors.get(origin) or next(host for host in candidates if host in suitable)
+        nodes[key] = request.node or _node_of_siblings(key, facts) or default
+        restored_homes[nodes[key]] += 1
+    return nodes
+
+
+def _fullest_first(volume_counts: Counter[str]) -> list[str]:
+    return [host for host, _ in volume_counts.most_common()]
+
+
+def _node_of_siblings(key: str, facts: ClusterFacts) -> str | None:
+    """Return the node of a live volume that shares a service with `key`, or None."""
+    volumes = facts.inventory.volumes
+    services = set(volumes[key].users) if key in volumes else set()
+    fixed = (name for name, volume in volumes.items() if not (volume.replicated or node_of_copy(name)))
+    siblings = (name for name in fixed if services & set(volumes[name].users))
+    return next((volumes[name].node for name in siblings if facts.condition(name) == "live"), None)

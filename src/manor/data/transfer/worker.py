@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import time
+import traceback
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -23,8 +24,8 @@ from manor.data.transfer.agents import Agents
 from manor.data.transfer.channel import Sender
 from manor.data.transfer.order import Order
 from manor.data.transfer.staging import Stager
-from manor.data.transfer.task import Task
 from manor.host.kernel.files import write_whole
+from manor.host.kernel.forked_call import ForkedCall
 from manor.host.volumes.disk.sealed_copy import SealedCopy
 from manor.host.volumes.presence import Label
 from manor.model.volumes.operation import Milestone, OperationView, Phase, Progress
@@ -217,3 +218,25 @@ class Worker:
             if step.volume in view.operation.swapped and pin is not None and pin.host == step.target:
                 self._stager.volume(step.volume).delete_copy()
         return Progress(stage=Milestone.CLEANED)
+
+
+class Task(ForkedCall):
+    """Runs in a child process, so that the worker goes on reporting, and can stop it with all that it started."""
+
+    def __init__(self, function: Callable[[], Progress | None]) -> None:
+        super().__init__(lambda: msgspec.json.encode(_call(function)))
+
+    def result(self) -> Progress | None:
+        """Return the task's result, or None while it runs."""
+        output = self.output()
+        if output is None:
+            return None
+        return msgspec.json.decode(output, type=Progress) if output else Progress(error="its process was killed")
+
+
+def _call(function: Callable[[], Progress | None]) -> Progress:
+    try:
+        return function() or Progress()
+    except Exception as error:
+        traceback.print_exc()
+        return Progress(error=str(error).encode(errors="replace").decode()[:1000] or type(error).__name__)

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 import msgspec
 
-from manor.config.errors import ManorError
+from manor.config.errors import ManorError, visible
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.data.backup.continuous.moments import with_all_wal
 from manor.data.backup.history import format_moment
 from manor.data.backup.model import STORED
+from manor.data.backup.protocol import ReadNotes
 from manor.data.backup.restore_description import describe_step
 from manor.data.backup.restore_plan import NoBackup
 from manor.data.backup.restore_records import chosen_backups, restored_releases
@@ -21,7 +23,6 @@ from manor.data.transfer.order import Content
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.later_changes import plan_without_later_changes
 from manor.data.volume_operations.release_times import fetch_periods
-from manor.data.volume_operations.restored_logins import reporting_logins
 from manor.data.volume_operations.verify import verify_operation
 from manor.host.backup_settings import NOT_ENABLED
 from manor.http.agent_clock import cluster_time
@@ -241,3 +242,41 @@ def _check_nodes(nodes: BackupNodes, plan: RestorePlan, facts: ClusterFacts) -> 
                 is_lost = facts.condition(left[0]) == "lost"
                 remedy = "name the project, with --lost" if is_lost else f"use --node {homes[left[0]]}"
                 raise ManorError(f"{step.volume} shares a service with {', '.join(left)}; {remedy}")
+
+
+@contextlib.contextmanager
+def reporting_logins(nodes: BackupNodes, operation: Operation) -> Iterator[None]:
+    """Name the logins that were set. Where that was impossible, name the password as the cause of the block's failure.
+
+    Raises ManorError at once if a database certainly rejects the deployed password.
+    """
+    doubts = []
+    for step in operation.steps:
+        if step.empty or step.volume in operation.deferred:
+            continue
+        try:
+            notes = nodes.call(step.target, ReadNotes(volume=step.volume)).notes
+        except ManorError as error:
+            remedy = f"the data is in place, and `manor volumes wait {step.volume}` checks its services"
+            raise ManorError(f"the passwords in {step.volume} are unchecked: {error}; {remedy}") from error
+        if notes.dropped_slots:
+            slots = ", ".join(map(visible, notes.dropped_slots))
+            nodes.transfer.say(f"{step.volume}: dropped the replication slots {slots}; set up their consumers again")
+        if notes.logins:
+            nodes.transfer.say(f"{step.volume}: the database's logins now have the deployed passwords: {notes.logins}")
+            nodes.transfer.say("to roll back to a release with other passwords, first set those in the database")
+        if notes.login_failure:
+            doubt = (
+                f"the database in {step.volume} has the backup's passwords, which manor could not replace"
+                f" ({notes.login_failure}); deploy those, or change them in the database"
+            )
+            if notes.has_other_logins:
+                raise ManorError(f"the data is in place, but its service is deployed with another password: {doubt}")
+            nodes.transfer.warn(doubt)
+            doubts.append(doubt)
+    try:
+        yield
+    except ManorError as error:
+        if doubts:
+            raise ManorError(f"{error}; {doubts[0]}") from error
+        raise

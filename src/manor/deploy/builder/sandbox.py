@@ -11,8 +11,11 @@ import sys
 from pathlib import Path
 from typing import Final, NoReturn
 
+import msgspec
+
 from manor.deploy.builder.network import NAME_SERVER
-from manor.deploy.builder.syscall_filter import compiled_filter
+from manor.host.container import seccomp
+from manor.host.container.seccomp_allowlist import DEFAULT_PROFILE
 from manor.host.kernel import mounts, namespaces, process
 
 FIRST_ID: Final = 0x5000_0000  # just above lithos' default `id-pool`
@@ -29,6 +32,11 @@ FILES: Final = {
 DEVICES: Final = {"null": (1, 3), "zero": (1, 5), "full": (1, 7), "random": (1, 8), "urandom": (1, 9), "tty": (5, 0)}
 ENVIRON: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/disk/home", "LANG": "C.UTF-8"}
 PLAIN: Final = mounts.MS_NOSUID | mounts.MS_NODEV
+
+NESTING: Final = (
+    "clone", "unshare", "setns", "sethostname", "mount", "umount", "umount2", "pivot_root",
+    "fsconfig", "fsmount", "fsopen", "fspick", "mount_setattr", "move_mount", "open_tree",
+)  # fmt: skip
 
 
 def make_device(path: Path, major: int, minor: int) -> None:
@@ -87,3 +95,14 @@ def _populate(root: Path) -> None:
     else:
         temporary.parent.mkdir(exist_ok=True)
         temporary.symlink_to("/disk/tmp")
+
+
+def compiled_filter() -> bytes:
+    """Return the seccomp filter of containers, plus the calls that nested rootless containers need."""
+    default = msgspec.convert(DEFAULT_PROFILE, seccomp.Profile)
+    others = [
+        msgspec.to_builtins(rule) | {"names": [name for name in rule.names or () if name not in NESTING]}
+        for rule in default.syscalls
+    ]
+    rules = [*others, {"names": NESTING, "action": "SCMP_ACT_ALLOW"}]
+    return seccomp.compiled(msgspec.convert(DEFAULT_PROFILE | {"syscalls": rules}, seccomp.Profile))

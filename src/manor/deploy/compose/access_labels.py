@@ -10,7 +10,7 @@ from manor.deploy.compose.parser.model import Data
 from manor.deploy.compose.parser.resolve import lookup
 from manor.deploy.compose.service import KeyPath, Service
 
-# These match the start of `NAME=VALUE`. `traefik/restrictions.py` judges Traefik's HTTP routers.
+# These match the start of `NAME=VALUE`. `traefik/translation.py` judges Traefik's HTTP routers.
 _RESTRICTING_LABELS: Final = (
     r"traefik\.([^.=]+\.)?frontend\.(auth|whitelist)",
     r"traefik\.tcp\.(middlewares\.|routers\.[^.=]+\.(middlewares|tls\.options|rule=.*clientip))",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hmac
 import os
 import re
 from typing import Any, Final
@@ -12,13 +13,14 @@ from manor.config.dialect import VERWALTER
 from manor.config.errors import ConfigError
 from manor.config.loader import load
 from manor.deploy.compose.parser.model import Data
-from manor.deploy.compose.passwords import hash_password
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.yaml_output import dump
 from manor.model.ingress.route_options import DeclaredRoute
 
 PASSWORD_BYTES_MAX: Final = 256
 _LOOKS_HASHED: Final = re.compile(r"\$(apr1|1|2[aby]|5|6)\$.+\$|\{SHA\}")
+
+ROUNDS: Final = 1000
 
 
 def long_routes(service: Service) -> dict[KeyPath, DeclaredRoute]:
@@ -82,3 +84,14 @@ def _hashed(service: Service, path: KeyPath, password: Any) -> str:
         service.warn(path, f"a password is in this file; write `${{PASSWORD}}` and {remedy}")
     seed = service.target.encrypt("salt of passwords", b"-")  # random at first, and kept by later deployments
     return hash_password(str(path[-1]), os.fsencode(password), seed)
+
+
+def hash_password(user: str, password: bytes, seed: str) -> str:
+    """Return a password's hash for nginx: SHA-512 crypt, with its fewest rounds, because every request is checked.
+
+    The salt is derived from the user and the project's seed, so an unchanged password changes no release.
+    """
+    from passlib.hash import sha512_crypt  # few projects need it
+
+    salt = hmac.new(seed.encode(), f"basic-auth\0{user}".encode(errors="replace"), "sha256").hexdigest()[:16]
+    return str(sha512_crypt.using(rounds=ROUNDS, salt=salt).hash(password))

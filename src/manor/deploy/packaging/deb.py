@@ -7,6 +7,8 @@ import fcntl
 import gzip
 import os
 import re
+import subprocess
+import sys
 import tempfile
 import time
 import zlib
@@ -17,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from uv import find_uv_bin
 
 from manor.deploy.packaging import bytecode, manuals, sources
 from manor.deploy.packaging.archive import MTIME, File, Layer, pack_deb, pack_layer
@@ -30,7 +33,6 @@ from manor.deploy.packaging.targets import (
     local_architecture,
     local_target,
 )
-from manor.deploy.packaging.wheels import runtime_requirements, unpack_wheels
 from manor.host.kernel.files import write_whole
 from manor.model.protocol import PROTOCOL, PROTOCOL_FILE
 from manor.model.protocol_1 import FEATURES_FILE, FEATURES_TEXT
@@ -55,6 +57,8 @@ sys.exit({function}())
 MODES: Final = {"etc/sudoers.d/manor": 0o440}
 LAYER_FORMAT: Final = 2  # part of the cache key: raise it when the dependency layer is laid out differently
 UNUSED_LAYER_KEPT_S: Final = 30 * 86_400
+
+PLATFORM: Final = "manylinux_2_36"  # the glibc of Debian 12, the oldest supported system
 
 
 def package_path(target: Target, version: str, directory: Path = BUILT) -> Path:
@@ -228,3 +232,30 @@ def _with_bytecode(files: dict[str, File], target: Target, mtime: int) -> dict[s
         for name, file in files.items()
         if bytecode.is_module(name)
     }
+
+
+def runtime_requirements(lock: str) -> str:
+    """Drop the development tools from a lock file, by following the `# via` comments of `uv pip compile`."""
+    entries = {entry.partition("==")[0]: entry for entry in re.split(r"(?m)^(?=\w)", lock) if entry}
+    parents = {name: set(re.findall(r"(?m)^ +#(?: via)? +(\S.*)$", entry)) for name, entry in entries.items()}
+    needed = {"manor (pyproject.toml)"}
+    while more := {name for name in entries.keys() - needed if parents[name] & needed}:
+        needed |= more
+    return "".join(entry for name, entry in entries.items() if name in needed)
+
+
+def unpack_wheels(requirements: str, target: Target, directory: Path) -> None:
+    """Unpack the hash-checked wheels into a directory. Raises BuildFailed."""
+    command = [
+        find_uv_bin(), "pip", "install", "--quiet", "--no-deps", "--require-hashes", "--only-binary=:all:",
+        f"--python={sys.executable}", f"--python-version={target.python}",
+        f"--python-platform={MACHINES[target.architecture]}-{PLATFORM}", f"--target={directory}", "--requirement=-",
+    ]  # fmt: skip
+    index = {"UV_DEFAULT_INDEX": url} if (url := os.environ.get("PIP_INDEX_URL")) else {}
+    # Not in the user's project, whose pyproject.toml would configure uv.
+    done = subprocess.run(command, input=requirements, capture_output=True, text=True, env=index | os.environ, cwd="/")
+    if done.returncode != 0:
+        raise BuildFailed(
+            f"cannot download manor's dependencies for {target}: {' '.join(done.stderr.split())}; "
+            "set UV_DEFAULT_INDEX to use a mirror, or pass a package built elsewhere with --package"
+        )

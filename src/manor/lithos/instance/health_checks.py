@@ -17,9 +17,7 @@ from manor.host.kernel.rooted_paths import stat_inside
 from manor.host.kernel.tcp_sockets import LISTEN, listening_sockets
 from manor.host.lithos_files.state import Record
 from manor.lithos.events import ProbeDone, RunProbe
-from manor.lithos.instance.check_commands import why_not_executed
 from manor.lithos.instance.container_exec import ANSWER_BYTES_MAX, MAIN_ENVIRON, request_exec
-from manor.lithos.instance.heartbeat_files import HeartbeatFiles
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.open_ports import describe_open_ports
 from manor.lithos.instance.plan import environment
@@ -37,6 +35,9 @@ ACCEPTED_POLL_S: Final = 0.02
 OUTPUT_BYTES_MAX: Final = 4096  # of a probe's command, for the message
 
 InThread = Callable[[Callable[[], str | None]], Awaitable[str | None]]
+
+_STATUSES: Final = {126: "not executable", 127: "not found"}  # of manor-init, and of POSIX shells
+_HIDES_STATUS: Final = re.compile(r"\s*(?P<program>[\w./-]+)(\s((?!\|\|)[^;\n])*)?\|\|\s*(exit 1|false)[;\s]*")
 
 
 class _RunningCommand(NamedTuple):
@@ -288,3 +289,42 @@ def is_in_accept_queue(table: str, port: int, remote_port: int) -> bool:
             return words[3] == TCP_ESTABLISHED and words[9] == "0"
     queue_lengths = re.findall(rf"{local}0+:0000 {LISTEN} \w+:(\w+)", table)
     return any(int(length, 16) for length in queue_lengths)
+
+
+def why_not_executed(command: Sequence[str], status: int, first_line: str) -> str | None:
+    """Return the cause, if a failed command's program never ran. It quotes nothing, because of secrets.
+
+    The usual `curl … || exit 1` hides the status, so there the shell's complaint about that program counts.
+    """
+    if status in _STATUSES:
+        return f"its program is {_STATUSES[status]}"
+    script = _HIDES_STATUS.fullmatch(command[-1]) if list(command[-2:-1]) == ["-c"] else None
+    if script is None:
+        return None
+    causes = "(command )?not found|No such file or directory|Permission denied"
+    complaint = rf"\S*sh: ((line )?1: )?{re.escape(script['program'])}: ({causes})"
+    return "its program is not found or not executable" if re.fullmatch(complaint, first_line) else None
+
+
+class _Sighting(NamedTuple):
+    mtime: float
+    modified_at: float
+    seen_at: float
+
+
+class HeartbeatFiles:
+    """Remembers each instance's last probe, so that a step of the wall clock neither fails nor passes the next."""
+
+    def __init__(self) -> None:
+        self._last: dict[str, _Sighting] = {}
+
+    def age_s(self, instance: str, mtime: float, *, wall: float, now: float) -> float:
+        """Return how long ago the file was modified. `mtime` and `wall` are Unix times, and `now` is the boot clock."""
+        last = self._last.get(instance)
+        age_s = max(0.0, wall - mtime)
+        if last is not None and last.mtime == mtime:
+            age_s = now - last.modified_at
+        elif last is not None and age_s > now - last.seen_at:  # it has changed since then, so the clock has stepped
+            age_s = 0.0
+        self._last[instance] = _Sighting(mtime, now - age_s, now)
+        return age_s

@@ -2,9 +2,9 @@
 
 import pytest
 
+from manor.deploy.packaging.deb import runtime_requirements, unpack_wheels
 from manor.deploy.packaging.sources import SHARE
 from manor.deploy.packaging.targets import MACHINES, SYSTEMS, Target
-from manor.deploy.packaging.wheels import runtime_requirements, unpack_wheels
 
 
 @pytest.mark.parametrize("architecture", MACHINES)

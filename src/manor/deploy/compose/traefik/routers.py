@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -12,10 +12,9 @@ from manor.config.errors import Position
 from manor.deploy.compose.parser.model import Data, Diagnostics, Project, located
 from manor.deploy.compose.traefik import middlewares
 from manor.deploy.compose.traefik.labels import labels_of
-from manor.deploy.compose.traefik.middlewares import items
+from manor.deploy.compose.traefik.middlewares import is_true, items
 from manor.deploy.compose.traefik.rules import Match, Untranslatable, matchers_of, parse_rule
 from manor.deploy.compose.traefik.static_config import StaticConfig
-from manor.deploy.compose.traefik.sticky import sticky_option
 
 MIDDLEWARES_MAX: Final = 200  # of a router; chains of chains multiply
 
@@ -23,6 +22,9 @@ MIDDLEWARES_MAX: Final = 200  # of a router; chains of chains multiply
 _VERSION_1_LABEL: Final = re.compile(
     r"(?i)traefik\.([^.]+\.)?(port|protocol|weight|domain|tags|backend(\..+)?|frontend\.(?!auth|whitelist).+)"
 )
+
+_SWITCHES: Final = ("loadbalancer.sticky", "loadbalancer.sticky.cookie")
+_COOKIE: Final = "loadbalancer.sticky.cookie."
 
 
 @dataclass
@@ -203,3 +205,30 @@ class Routers:
                 report(route.at, "another router has priority for all of these requests; raise this one's `priority`")
                 return True
         return False
+
+
+def sticky_option(labels: Mapping[str, str], warn: Callable[[str], None]) -> Data | bool:
+    """Return the option. `labels` are in lower case; as in Traefik, an attribute or an empty switch turns it on."""
+    attributes = {key: value for key, value in labels.items() if key.startswith("loadbalancer.sticky.")}
+    attributes.pop(_SWITCHES[1], None)
+    switches = [is_true(labels[key] or "true") for key in _SWITCHES if key in labels]
+    if not all(switches) or not (switches or attributes):
+        return False
+    cookie: Data = {}
+    for key, value in attributes.items():
+        match key.removeprefix(_COOKIE):
+            case _ if not value:
+                pass
+            case "name" | "path" | "domain" as option:
+                cookie[option] = value
+            case "maxage":
+                cookie["max-age"] = value
+            case "samesite":
+                cookie["same-site"] = value.lower()
+            case "secure":
+                cookie["secure"] = is_true(value)
+            case "httponly":
+                cookie["http-only"] = is_true(value)
+            case _:
+                warn(f"`{key}` is ignored; remove it")
+    return cookie or True

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 
 from manor.config.findings import Finding
 from manor.deploy.client.connection import Connection
+from manor.deploy.client.snapshot import fetch_schedule
 from manor.deploy.compose.compiler import CompiledProject, compile_release
 from manor.deploy.compose.current_tags import CurrentTags
 from manor.deploy.compose.encryption import Encryptor
-from manor.deploy.compose.image_choice import choose_images
+from manor.deploy.compose.image_choice import KnownImages, choose_images
 from manor.deploy.compose.images import project_root
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics, Project
@@ -29,17 +30,17 @@ from manor.deploy.deployment.assemble.checkout import Checkout
 from manor.deploy.deployment.assemble.formats import with_anonymous_volumes
 from manor.deploy.deployment.assemble.hostnames import find_kept_hostnames
 from manor.deploy.deployment.assemble.image_pins import ImagePins
-from manor.deploy.deployment.assemble.image_sources import known_images
-from manor.deploy.deployment.assemble.mount_records import fetch_pins, known_mounts
 from manor.deploy.deployment.assemble.shared_volumes import find_shared_volumes
 from manor.deploy.deployment.findings import Review
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.queries import fetch_base, fetch_default_sandbox, fetch_release
+from manor.http.client import Client
 from manor.model.allowances import Allowances
 from manor.model.project_section import MountRecord
-from manor.model.release import ReleaseSpec
+from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import NodeInfo, RoleInfo
+from manor.model.volumes.pin import VolumePin
 from manor.vagga.image_store.location import find_store
 
 ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -258,3 +259,34 @@ def check_offline(source: ComposeSource, review: Review) -> None:
     unknown_sandbox = replace(facts.stored, own_sandbox=True, allowances=None)
     compile_source(source, replace(facts, stored=unknown_sandbox), review)
     review.confirm()
+
+
+def known_images(release: ReleaseSpec) -> KnownImages:
+    """Return which services a release has built, and which it has pulled.
+
+    A release without these records has built whatever had a `build`.
+    """
+    built = set()
+    pulled = set()
+    for name, record in release.services.items():
+        source = record.source or ImageSource()
+        if source.image and source.build is None:
+            pulled.add(name)
+        else:
+            built.add(name)
+    return KnownImages(built=built, pulled=pulled)
+
+
+def fetch_pins(agent: Client | Connection, project: Project) -> dict[str, VolumePin]:
+    """Return the project's volumes by name, mounted or not. One that mounts no path does without the request."""
+    if not any(mount.type == "bind" for service in project.spec.services.values() for mount in service.volumes):
+        return {}
+    prefix = f"{project.name}/"
+    pins = fetch_schedule(agent).pins
+    return {key.removeprefix(prefix): pin for key, pin in pins.items() if key.startswith(prefix)}
+
+
+def known_mounts(pins: Mapping[str, VolumePin], running: ReleaseSpec, removed: ReleaseSpec) -> list[MountRecord]:
+    """Return the records in rising precedence. A volume may have been restored since its project was removed."""
+    of_volumes = [pin.mount for pin in pins.values() if pin.mount is not None]
+    return [*removed.mounts, *of_volumes, *running.mounts]
