@@ -47,7 +47,7 @@ def test_commands_go_to_the_cluster_of_manor_yaml(command, logins, monkeypatch):
 
     monkeypatch.setattr(Client, "ask", refuse)
     monkeypatch.setattr(sys, "argv", command.split())
-    getattr(cli, sys.argv[0])()
+    getattr(cli, f"run_{sys.argv[0]}")()
     assert contacted == logins
 
 

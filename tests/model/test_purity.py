@@ -18,7 +18,7 @@ PURE_LIBRARIES = {
 }
 # The parts of other packages that have only types and rules.
 PURE_MODULES = (
-    *("manor.model", "manor.config.ports", "pathlib.PurePosixPath"),
+    *("manor.model", "manor.config.ports", "manor.config.findings.warning_line", "pathlib.PurePosixPath"),
     *("manor.config.dialect", "manor.config.errors", "manor.config.units", "manor.config.loader.load"),
 )
 EFFECTS = {"open", "print", "input", "datetime.now", "datetime.utcnow", "date.today"}

@@ -148,7 +148,7 @@ def _with_command_first(words: list[str]) -> list[str]:
     return [rest[0], *options, *rest[1:]] if rest else words
 
 
-def verwalter_ctl() -> int:
+def run_verwalter_ctl() -> int:
     """Entry point of `verwalter-ctl`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cli.default_cluster import default_cluster
     from manor.cli.project import choose_cluster
@@ -185,7 +185,7 @@ def _help() -> str:
     )
 
 
-def cantal() -> int:
+def run_cantal() -> int:
     """Entry point of `cantal`, which adds access to the clusters that `manor setup` has saved."""
     from manor.cantal.command import main
     from manor.cli.default_cluster import default_cluster

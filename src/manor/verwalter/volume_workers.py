@@ -13,11 +13,12 @@ from typing import Final
 
 import msgspec
 
+from manor.host.volumes import WORKERS_DIRECTORY
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
 from manor.model.schedule import Envelope
-from manor.model.volumes.operation import WORKERS_DIRECTORY, OperationId, Progress, view_operation
+from manor.model.volumes.operation import OperationId, Progress, view_operation
 from manor.verwalter.decoded_schedule import decode_schedule
 
 _HEARD_WITHIN_S: Final = 30.0

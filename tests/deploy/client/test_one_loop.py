@@ -5,7 +5,8 @@ from pathlib import Path
 
 import manor
 
-PACKAGES = ("cli", "client", "delivery", "deployment", "provision", "volume_operations")
+PACKAGES = ("cli", "deploy/client", "deploy/deployment", "deploy/provision", "data/volume_operations", "images")
+OTHER_PROGRAMS = {"demo", "verwalter_ctl"}
 SLEEPS = re.compile(r"\bsleep\(|import .*\bsleep\b")
 
 # By file name.
@@ -26,4 +27,5 @@ MAY_SLEEP = {
 def test_only_the_loop_sleeps():
     root = Path(manor.__file__).parent
     files = [file for package in PACKAGES for file in (root / package).rglob("*.py")]
+    files = [file for file in files if file.parent.name not in OTHER_PROGRAMS]
     assert sorted(file.name for file in files if SLEEPS.search(file.read_text())) == sorted(MAY_SLEEP)

@@ -38,7 +38,7 @@ def test_every_request_names_a_type():
     for path in SOURCE.rglob("*.py"):
         name = path.relative_to(SOURCE).as_posix()
         text = path.read_text()
-        if not name.startswith(EXEMPT) and re.search(r"/v1/|\bClient\b|manor\.client", text):
+        if not name.startswith(EXEMPT) and re.search(r"/v1/|\bClient\b|manor\.deploy\.client", text):
             untyped += [f"{name}:{node.lineno}" for node in ast.walk(ast.parse(text)) if is_untyped_request(node)]
     assert untyped == []
 

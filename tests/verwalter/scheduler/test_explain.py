@@ -12,7 +12,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from manor.cli import verwalter_ctl
+from manor.cli import run_verwalter_ctl
 from manor.cli.verwalter_ctl import main
 from manor.cli.verwalter_ctl.actions import ActionRefused, rerender
 from manor.cli.verwalter_ctl.session import Session
@@ -156,7 +156,7 @@ def test_a_cluster_is_reached_by_its_name(
 
     def asked(*words: str) -> Any:
         monkeypatch.setattr(sys, "argv", ["verwalter-ctl", "--json", *words])
-        assert verwalter_ctl() == 0
+        assert run_verwalter_ctl() == 0
         return json.loads(capsys.readouterr().out)
 
     words, request = asked("--cluster", "shop", "nodes")
@@ -166,7 +166,7 @@ def test_a_cluster_is_reached_by_its_name(
     monkeypatch.setenv("VERWALTER_TOKEN", "ci.secret")
     assert "Bearer ci.secret" in asked("--cluster", "deploy@10.0.0.1", "nodes")[1], "of a cluster that is not kept"
     monkeypatch.setattr(sys, "argv", ["verwalter-ctl", "--cluster", "shpo", "nodes"])
-    assert verwalter_ctl() == 2
+    assert run_verwalter_ctl() == 2
     assert "unknown cluster `shpo`" in capsys.readouterr().err
 
 

@@ -15,7 +15,7 @@ import msgspec
 
 from manor.data.transfer.order import Order
 from manor.host.kernel.files import write_whole
-from manor.model.volumes.operation import WORKERS_DIRECTORY
+from manor.host.volumes import WORKERS_DIRECTORY
 
 _JOURNALS: Final = Path("/var/lib/manor-transfer")
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
-from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
 import msgspec
 
 from manor.model.project_section import MountRecord
 from manor.model.volumes.pin import VolumePin
 
-WORKERS_DIRECTORY: Final = Path("/run/manor-transfer")  # has their orders and sockets
 OperationId = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 
 
@@ -13,7 +12,7 @@ def volume_for(key: str, *, shipped: bool = False) -> str:
     The name with `shipped` is that of a single file. Up to 1.0.0, directories of files could get it too.
     """
     words = "-".join(re.findall("[A-Za-z0-9]+", key))[:50] or ("project" if shipped else "data")
-    digest = hashlib.sha256(os.fsencode(f"{key}\0shipped" if shipped else key))
+    digest = hashlib.sha256((f"{key}\0shipped" if shipped else key).encode(errors="surrogateescape"))
     return f"{words}-{digest.hexdigest()[:6]}"
 
 
