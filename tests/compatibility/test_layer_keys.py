@@ -67,12 +67,23 @@ def test_only_a_change_of_its_own_image_or_settings_gives_a_service_new_layers(
     assert (old.layer_key == new.layer_key) == is_kept
 
 
-def deploy_from_clone(cluster, monkeypatch, checkout, *options):
+def deploy_from_clone(cluster, monkeypatch, checkout, *options, files=FILES):
     checkout.mkdir()
     monkeypatch.chdir(checkout)
-    write_files(Path(), FILES)
+    write_files(Path(), files)
     assert cli.main(["deploy", "--no-follow", "--yes", "--version", checkout.name, *options]) == 0
     return ReleaseSpec.read(cluster.releases.metadata("shop", checkout.name)).daemons["web"]
+
+
+@pytest.mark.parametrize(("change", "is_kept"), [({}, True), (edited("web:1", "postgres:17"), False)])
+def test_a_rotation_of_the_keys_keeps_the_layers(node, monkeypatch, tmp_path, change, is_kept):  # noqa: F811
+    old = deploy_from_clone(node, monkeypatch, tmp_path / "v1")
+    fingerprint = encryption.Encryptor.fingerprint
+    monkeypatch.setattr(encryption.Encryptor, "fingerprint", lambda *words: digest(fingerprint(*words))[:32])
+    monkeypatch.setattr(encryption, "encrypt_secret", lambda *_: "another ciphertext")
+    new = deploy_from_clone(node, monkeypatch, tmp_path / "v2", files=FILES | change)
+    assert old.image != new.image
+    assert (old.layer_key == new.layer_key) == is_kept
 
 
 @pytest.mark.parametrize(

@@ -31,16 +31,22 @@ _TIME_IN_INDEX: Final = re.compile(rb"(?m)^(\S+ \S+ \S+ \S+) \S+")  # see vagga'
 
 
 def record_container_digests(project: Project, root: Path, release: BuiltRelease, encryptor: Encryptor) -> BuiltRelease:
-    """Add each daemon's `container_digest` and `container_inputs`. They are keyed, because settings contain secrets."""
+    """Add each daemon's `container_digest` and `container_inputs`, each as `IMAGE.KEY.SETTINGS`.
+
+    The digest of the settings is keyed, because they contain secrets. `KEY` tells which key that was.
+    """
+    key = encryptor.fingerprint("container", b"")[:8]
 
     def with_digests(service: BuiltService) -> ServiceRecord:
         config = service.config
         process = config.executable, config.arguments, config.environ, config.workdir, config.user_id, config.group_id
         settings = _own_settings(project.data["services"][service.name], project.directory, root)
 
+        text = json.dumps([process, settings], sort_keys=True, default=str)
+        keyed = encryptor.fingerprint(f"container {service.name}", text.encode())[:16]
+
         def digest(image: str) -> str | None:
-            text = json.dumps([image, process, settings], sort_keys=True, default=str)
-            return encryptor.fingerprint(f"container {service.name}", text.encode()) if image else None
+            return f"{hashlib.sha256(image.encode()).hexdigest()[:16]}.{key}.{keyed}" if image else None
 
         files, inputs = _digest_own_files(service.root), digest_inputs(release, service.record, base_only=True)
         return replace(service.record, container_digest=digest(files), container_inputs=digest(inputs))
@@ -88,9 +94,8 @@ def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> R
     """
 
     def is_same(new: ServiceRecord, old: ServiceRecord) -> bool:
-        if not pull and new.container_inputs and old.container_inputs == new.container_inputs:
-            return True
-        return bool(new.container_digest) and old.container_digest == new.container_digest
+        has_same_inputs = not pull and _may_be_same(new.container_inputs, old.container_inputs)
+        return has_same_inputs or _may_be_same(new.container_digest, old.container_digest)
 
     def key(new: ServiceRecord, old: ServiceRecord | None) -> str | None:
         if old is not None and old.image == new.image:
@@ -102,3 +107,11 @@ def with_layer_keys(spec: ReleaseSpec, running: ReleaseSpec, *, pull: bool) -> R
 
     daemons = {name: replace(new, layer_key=key(new, running.daemons.get(name))) for name, new in spec.daemons.items()}
     return replace(spec, daemons=daemons)
+
+
+def _may_be_same(new: str | None, old: str | None) -> bool:
+    """Compare two digests. After a rotation of the keys only their images can be compared, and the files stay."""
+    if not new or not old:
+        return False
+    (new_image, new_key, _), (old_image, old_key, _) = new.split("."), old.split(".")
+    return new == old or (new_image == old_image and new_key != old_key)
