@@ -15,6 +15,7 @@ import pytest
 
 from manor.lithos.fingerprints import outside, volume_scan
 from manor.lithos.fingerprints.observer import Container, Project, ProjectObserver
+from manor.lithos.instance.shipped_volumes import _ShippedVolume, _User
 from manor.model.data_observation import DataRequest
 from manor.model.updates.data_variables import find_data_variable
 from tests.waiting import wait_until
@@ -201,6 +202,29 @@ def test_a_file_that_a_migration_can_have_changed_counts(update):
     (update.volume / "photos/cat.jpg").write_text("a new format")
     update.start_successor()
     assert "cat.jpg" in update.observe().rewritten
+
+
+@pytest.mark.parametrize(
+    ("written", "rewritten"), [(None, ""), ("app.ini", "'app.ini'"), ("photos/cat.jpg", "'photos/cat.jpg'")]
+)
+def test_what_the_deployment_itself_ships_is_no_change_of_the_data(update, tmp_path, written, rewritten):
+    volume = _ShippedVolume(tmp_path / ".shipped/data")
+    volume.state.mkdir(parents=True)
+
+    def ship(release, files):
+        (source := tmp_path / release / "files").mkdir(parents=True)
+        for name, text in files.items():
+            (source / name).write_text(text)
+        volume.update(volume.read(), _User(files=str(tmp_path), image=str(source.parent), source="/files"))
+
+    ship("v1", {"app.ini": "one", "dropped.ini": ""})
+    update.observe()
+    update.start_successor()
+    ship("v2", {"app.ini": "two"})
+    assert (update.volume / "app.ini").read_text() == "two" and not (update.volume / "dropped.ini").exists()
+    if written:
+        (update.volume / written).write_text("the new service's")
+    assert update.observe().rewritten.partition(" ")[0] == rewritten
 
 
 @pytest.fixture

@@ -38,6 +38,7 @@ from manor.lithos.fingerprints.volume_scan import (
     scan_volume,
 )
 from manor.lithos.fingerprints.writers import Processes, WriterLog
+from manor.lithos.instance.shipped_volumes import without_shipped_changes
 from manor.lithos.stores.usage import one_process_each
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
 
@@ -176,6 +177,8 @@ class ProjectObserver:
         if (writers := self._writers.get(name)) is not None:
             writers.catch_up(project.processes)
             files = itertools.filterfalse(writers.is_old_release_only, files)
+        # A rollback brings back the files that the deployment itself has replaced.
+        files = without_shipped_changes(project.volumes[name](), top, files)
         databases = (path for path in baseline.without_ledger.get(name, ()) if is_sqlite_written(top, path, since_ns))
         try:
             path = next(itertools.chain(files, databases), None)

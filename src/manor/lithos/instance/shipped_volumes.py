@@ -51,6 +51,7 @@ from manor.lithos.instance.shipped_files import (
     has_changes,
     list_tree,
     mark_as_shipped,
+    read_entry,
 )
 from manor.lithos.instance.shipped_history import FileHistory, reconcile
 from manor.lithos.instance.shipped_marks import ShippedMarks
@@ -287,6 +288,20 @@ def predict_update(named: Path, files: ShippedFiles) -> ShippedUpdate | None:
     sizes = itertools.accumulate(len(json.dumps(path)) for path in left)
     listed = [path for path, size in zip(left, sizes, strict=True) if size <= LEFT_BYTES_MAX]
     return replace(volume.report(comparison, datetime.now(UTC)), left=listed, left_count=len(left))
+
+
+def without_shipped_changes(named: Path, top: int, paths: Iterable[str]) -> Iterator[str]:
+    """Yield those of a volume's changed files that a release has not installed or removed. Raises OSError."""
+    volume = _ShippedVolume(named.parent / ".shipped" / named.name, was_named=True)
+    shipped = volume.read().shipped if volume.state.exists() else {}
+    set_aside = list(volume.state.glob("replaced/*"))
+    for path in paths:
+        if path in shipped:
+            is_shipped = shipped[path].is_same(read_entry(top, path))
+        else:
+            is_shipped = not _has_path(top, path) and any(os.path.lexists(place / path) for place in set_aside)
+        if not is_shipped:
+            yield path
 
 
 def _newly_left(comparison: Comparison, record: _Record) -> list[str]:
