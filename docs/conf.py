@@ -23,4 +23,5 @@ html_theme_options = {
     "light_css_variables": {"color-brand-primary": "#2f6650", "color-brand-content": "#2f6650"},
     "dark_css_variables": {"color-brand-primary": "#8cc5ab", "color-brand-content": "#8cc5ab"},
 }
-suppress_warnings = ["misc.highlighting_failure"]  # examples with `...` in them
+# No lexer accepts the examples that have `...` in them.
+suppress_warnings = ["misc.highlighting_failure"]

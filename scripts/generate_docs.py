@@ -174,7 +174,7 @@ def _in_larger_unit(size: str, unit: str) -> str:
 _FATE_ROWS = (
     ("is working on the data", Stage.OLD_STOPPED, Data.WORKING),
     ("is still starting on a volume, and manor cannot observe all data", Stage.OLD_STOPPED, Data.UNSEEN_START),
-    ("never became ready, and replaces a kept release that did not either", Stage.OLD_STOPPED, Data.NO_WAY_BACK),
+    ("never became ready, and neither did the release before it", Stage.OLD_STOPPED, Data.NO_WAY_BACK),
     ("never became ready; the old instances still run", Stage.BESIDE_OLD, Data.CHANGED),
     ("never became ready; the old ones were stopped; no change to the data was seen", Stage.OLD_STOPPED, Data.UNKNOWN),
     ("never became ready; the old ones were stopped; a change was seen", Stage.OLD_STOPPED, Data.CHANGED),

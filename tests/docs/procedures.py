@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.docs.pages import DOCS
 
 PAGES = (
-    "operations.md",
+    "production.md",
     "howto/nodes.md",
     "howto/reboot.md",
     "howto/recovery.md",

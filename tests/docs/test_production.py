@@ -19,7 +19,7 @@ from manor.model.responses import NodeInfo, Problem
 from manor.model.schedule_parts import Schedule
 from tests.docs.pages import DOCS, commands, is_shown
 
-PAGE = (DOCS / "howto/production.md").read_text()
+PAGE = (DOCS / "production.md").read_text()
 WITHOUT_SSH = {"check_size", "check_encryption", "check_problems", "check_production"}
 DRILLED = VolumeBackupStatus(since=1, last_good=2, drill=Drill(time=3, text="db became healthy on it"))
 

@@ -15,7 +15,7 @@ FILES = {
     "src/checks.py": "def ran(name):\n    with open('ran.log', 'a') as log: print(name, file=log)\n",
     "src/other.py": "",
     "docs/guide.md": "",
-    "docs/glossary.md": "",
+    "docs/concepts.md": "",
     "tests/a/test_harness.py": f"{HEADER}def test(): ran('harness')\ndef unused(): import tests.shared.harness\n",
     "tests/b/test_page.py": f"{HEADER}PAGE = 'docs/guide.md'\ndef test(): ran('page')\n",
     "tests/b/sample.yaml": "",
@@ -52,7 +52,7 @@ def run(root, *options, status=0, remember=("--results=results",)):
 def test_an_edit_makes_only_the_tests_due_that_depend_on_it(root):
     assert run(root) == ALL
     for name, due in {
-        "docs/glossary.md": [],
+        "docs/concepts.md": [],
         "docs/guide.md": ["page"],
         "tests/b/sample.yaml": ["page"],
         "tests/a/test_harness.py": ["harness"],

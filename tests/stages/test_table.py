@@ -124,10 +124,10 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     assert covering("src/manor/new_package/module.py") == covering("requirements.lock") == checkout.tests
     assert covering("tests/system/test_nodes.py") == {"tests/system/test_nodes.py"}
     assert "tests/system/test_nodes.py" in covering("docs/howto/reboot.md")
-    assert "tests/system/test_nodes.py" not in covering("docs/glossary.md")
-    assert "tests/images/test_restarts.py" not in covering("docs/glossary.md")
+    assert "tests/system/test_nodes.py" not in covering("docs/concepts.md")
+    assert "tests/images/test_restarts.py" not in covering("docs/concepts.md")
     assert covering() == set()
-    assert coverage.unlisted_paths({"notes.txt", "docs/glossary.md", "web/index.html"}) == ["notes.txt"]
+    assert coverage.unlisted_paths({"notes.txt", "docs/concepts.md", "web/index.html"}) == ["notes.txt"]
 
 
 def test_make_help_names_every_target():

@@ -1,4 +1,4 @@
-"""The procedures of docs/operations.md and its guides, run as they are written, on real nodes with a database."""
+"""The procedures of docs/production.md and docs/servers/, run as they are written, on real nodes with a database."""
 
 import json
 import re

@@ -1,6 +1,6 @@
 """The rule that says whether a release is clearly worse than the one before, and the verdict's format. Pure.
 
-`docs/reference/release-watch.md` states the rule, and `benchmarks/release_verdicts.py` measures how often it errs.
+`docs/deploy/rollback.md` states the rule, and `benchmarks/release_verdicts.py` measures how often it errs.
 """
 
 from __future__ import annotations

@@ -316,7 +316,7 @@ def test_an_ordinary_project_gets_the_lines_that_the_manual_shows(tmp_path):
     pins = {key: VolumePin(host=host, ts=1, exists=True) for key, host in hosts.items()}
     facts = ClusterFacts(nodes={f"node{number}": NodeInfo() for number in (1, 2, 3)}, pins=pins, listening=listening)
     text = "\n".join(describe_guarantees("shop", find_guarantees(ReleaseSpec.read(release), facts)))
-    assert text in (DOCS / "reference/guarantees.md").read_text(), text
+    assert text in (DOCS / "deploy/updates.md").read_text(), text
 
 
 def test_backups_are_not_asked_for_once_they_are_enabled_although_no_volume_exists_yet(tmp_path):

@@ -1,4 +1,4 @@
-"""Checks for `docs/howto/production.md`: what a working cluster still needs before it holds real data.
+"""Checks for `docs/production.md`: what a working cluster still needs before it holds real data.
 
 They only warn, because a cluster for tests can do without.
 """

@@ -39,7 +39,7 @@ _SUPPORTED: Final = {
         "Also `vagga:NAME` (a container of `vagga.yaml`) and `oci:DIRECTORY`."
     ),
     "build.context build.dockerfile build.dockerfile_inline build.target build.args": (
-        "built by [Docker or buildah](deployments.md#builders)"
+        "built by [Docker or buildah](../deploy/builds.md#builders)"
     ),
     "build.secrets build.ssh": "for `RUN --mount`; in no image, cache key or log. Secrets may have 64 KiB together.",
     "build.additional_contexts": "directories, `docker-image://` and `service:`; not URLs",
@@ -48,7 +48,7 @@ _SUPPORTED: Final = {
     "profiles": "the service is deployed only with `--profile`",
     "command entrypoint working_dir user group_add stop_signal stop_grace_period": "override the image",
     "environment env_file secrets configs": (
-        "[encrypted for the nodes](deployments.md#what-is-encrypted); build arguments and `PATH` are not"
+        "[encrypted for the nodes](../deploy/secrets.md#what-is-encrypted); build arguments and `PATH` are not"
     ),
     "restart deploy.restart_policy": "see [Processes](#processes)",
     "post_start pre_stop": "see [Lifecycle hooks](#lifecycle-hooks)",
