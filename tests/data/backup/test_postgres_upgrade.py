@@ -32,7 +32,7 @@ NEW_FILES = (
 
 
 def test_no_write_is_lost_and_the_old_volume_still_works(tmp_path):
-    guide = (DOCS / "howto/postgres-upgrade.md").read_text()
+    guide = (DOCS / "data/volumes.md").read_text().partition("\n## Upgrade PostgreSQL\n")[2]
     project = tmp_path / "shop"
     example = re.search(r"(?s)```yaml\n(.*?)```", guide)
     procedures = parse_procedures(guide.replace(example[0], ""))

@@ -295,7 +295,7 @@ services:
 
 
 def test_the_reference_lists_every_extension():
-    page = (DOCS / "reference/compose.md").read_text()
+    page = (DOCS / "compose/files.md").read_text()
     assert [key for key in support.EXTENSIONS if f"`{key}`" not in page] == []
 
 

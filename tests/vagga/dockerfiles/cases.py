@@ -16,7 +16,7 @@ RECORDING = Path(__file__).with_name("cases.json")
 START = "ARG BASE\nFROM $BASE AS first\nWORKDIR /out\n"
 FAILS = "fails"
 MAY_BE_REFUSED = ("add-checksum", "cache-from-stage", "escape-directive", "network-none", "not-parsed")
-# Where buildah may differ. docker-differences.md lists these.
+# Where buildah may differ. docs/compose/differences.md lists these.
 MAY_DIFFER = {
     "automatic-argument-declared-globally": {"out/seen"},
     "copy-onto-symlink": {"out/file", "out/link"},

@@ -65,14 +65,17 @@ _SUPPORTED: Final = {
     ),
     "ports": (
         "opened on every node and load-balanced; `127.0.0.1:…` only on each node's loopback. "
-        "`mode: host` [keeps the client's address](ingress.md#host-mode)."
+        "`mode: host` [keeps the client's address](../serve/domains.md#host-mode)."
     ),
     "expose": "names the port that shows when the service is ready; other services reach all its ports without it",
     "networks links hostname container_name": (
-        "[names, and who reaches whom](networking.md). An external network connects projects whose sandboxes allow it."
+        "[names, and who reaches whom](../serve/networks.md). "
+        "An external network connects projects whose sandboxes allow it."
     ),
     "network_mode": "see [Network modes](#network-modes)",
-    "extra_hosts dns dns_search": "as in Docker; `host-gateway` has the node's [open ports](networking.md#isolation)",
+    "extra_hosts dns dns_search": (
+        "as in Docker; `host-gateway` has the node's [open ports](../serve/networks.md#isolation)"
+    ),
     "volumes tmpfs shm_size": "see [Volumes](#volumes)",
     "scale deploy.mode deploy.replicas": "instance count; `global` is one per node",
     "deploy.placement": (

@@ -1,4 +1,4 @@
-# The observations that may differ from Docker's. Each key is a heading of docs/reference/docker-differences.md,
+# The observations that may differ from Docker's. Each key is a heading of docs/compose/differences.md,
 # or the first words of a list item below it. The comments give the reasons.
 
 Everywhere:

@@ -205,7 +205,7 @@ def test_the_project_uses_every_supported_key(tmp_path):
 
 
 def test_the_manual_lists_exactly_the_accepted_differences():
-    page = (DOCS / "reference/docker-differences.md").read_text().partition("## Inside a container")[2]
+    page = (DOCS / "compose/differences.md").read_text().partition("## Inside a container")[2]
     sections = dict(section.split("\n", 1) for section in page.split("\n### ")[1:])
     assert list(sections) == list(DIFFERENCES)
     for heading, accepted in DIFFERENCES.items():
