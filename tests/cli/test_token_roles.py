@@ -190,7 +190,7 @@ def test_every_command_has_a_line():
 
 @pytest.mark.parametrize("role", ROLES[:-1])
 def test_the_manual_gives_a_role_the_commands_that_it_can_run(role):
-    manual = (Path(__file__).parents[2] / "docs/reference/nodes.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs/teams/access.md").read_text()
     (row,) = re.findall(rf"^\| an? `{role}` token \|(.*)", manual, re.MULTILINE)
     commands = re.findall("`(.+?)`", row)
     assert commands

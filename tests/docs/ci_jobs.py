@@ -6,7 +6,7 @@ import yaml
 
 from tests.docs.pages import DOCS, FILE
 
-GUIDE = (DOCS / "howto/deploy-from-ci.md").read_text()
+GUIDE = (DOCS / "teams/ci.md").read_text()
 PREPARATION = GUIDE.partition("## GitHub Actions")[0]
 REVOCATION = GUIDE.partition("## End the job's access")[2]
 

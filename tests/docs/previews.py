@@ -13,7 +13,7 @@ STAND_INS = {"busybox:1.37": "oci:busybox", "node1.example.com": "node1", "examp
 
 
 def follow_preview_guide(cluster, admin_config, directory):
-    guide = (DOCS / "howto/previews.md").read_text()
+    guide = (DOCS / "teams/staging.md").read_text().partition("## Previews")[2]
     for name, stand_in in STAND_INS.items():
         guide = guide.replace(name, stand_in)
     (create_token, _), deploy, down = commands(guide)

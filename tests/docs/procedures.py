@@ -14,11 +14,10 @@ from tests.docs.pages import DOCS
 
 PAGES = (
     "production.md",
-    "howto/nodes.md",
-    "howto/reboot.md",
-    "howto/recovery.md",
-    "howto/teams.md",
-    "howto/upgrade.md",
+    "servers/nodes.md",
+    "servers/recovery.md",
+    "servers/upgrade.md",
+    "teams/access.md",
 )
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]*)$|^ *(`{3,}|~{3,})([^\n]*)\n(.*?)^ *\2$", re.MULTILINE | re.DOTALL)
 

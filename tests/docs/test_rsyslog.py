@@ -1,4 +1,4 @@
-"""The rsyslog configuration of the logs how-to keeps forwarding after log rotation."""
+"""The rsyslog configuration in the manual keeps forwarding after log rotation."""
 
 import re
 import socket
@@ -17,7 +17,7 @@ def test_lines_written_after_a_rotation_are_forwarded(tmp_path):
     log = tmp_path / "output/shop/web.0.log"
     log.parent.mkdir(parents=True)
     log.write_text("filler line\n" * 6000 + "before\n")
-    config = re.search(r"(?s)```text\n(module.*?)```", (DOCS / "howto/logs.md").read_text())[1]
+    config = re.search(r"(?s)```text\n(module.*?)```", (DOCS / "servers/monitoring.md").read_text())[1]
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(60)
         config, replaced = re.subn(

@@ -123,7 +123,7 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     assert "tests/vagga/test_examples.py" not in covering("src/manor/data/backup/restic.py")
     assert covering("src/manor/new_package/module.py") == covering("requirements.lock") == checkout.tests
     assert covering("tests/system/test_nodes.py") == {"tests/system/test_nodes.py"}
-    assert "tests/system/test_nodes.py" in covering("docs/howto/reboot.md")
+    assert "tests/system/test_nodes.py" in covering("docs/servers/nodes.md")
     assert "tests/system/test_nodes.py" not in covering("docs/concepts.md")
     assert "tests/images/test_restarts.py" not in covering("docs/concepts.md")
     assert covering() == set()

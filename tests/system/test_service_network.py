@@ -182,7 +182,7 @@ def install_wireguard(cluster, node):
 
 def admit_only(cluster, *sources):
     """Imitate a security group: between the nodes, pass only the ports that the manual lists for these sources."""
-    page = (Path(__file__).parents[2] / "docs/reference/networking.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/serve/networks.md").read_text()
     rows = re.findall(r"(?m)^\| ([\d-]+) \| (TCP|UDP|TCP, UDP) \| (.*?) \|", page)
     rules = [
         "type filter hook prerouting priority -150",

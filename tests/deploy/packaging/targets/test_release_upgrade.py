@@ -1,4 +1,4 @@
-"""A real upgrade of a node from Debian 12 to 13, as in docs/howto/release-upgrade.md."""
+"""A real upgrade of a node from Debian 12 to 13, as in docs/servers/upgrade.md."""
 
 import subprocess
 
