@@ -21,7 +21,7 @@ import typing
 from collections.abc import Callable, Iterator
 from importlib.metadata import distribution
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from unittest import mock
 
 import msgspec
@@ -30,6 +30,10 @@ from manor.cli import SUBCOMMANDS
 from manor.config.units import ParseIn, format_duration, parse_size
 from manor.deploy.compose.keys import ROWS, Treatment
 from manor.model.updates.decision import Action, Data, Setting, Stage, decide
+from manor.verwalter.api.certificates import CertificateHandlers
+from manor.verwalter.api.env import EnvHandlers
+from manor.verwalter.api.openapi import build_document
+from manor.verwalter.api.routes import routes
 
 DOCS = Path(__file__).parents[1] / "docs"
 PART = re.compile(r"^<!-- generated: ([^\n]+) -->\n(.*?)^<!-- end -->$", re.MULTILINE | re.DOTALL)
@@ -104,10 +108,11 @@ def page_list(part: Part, caption: str, *names: str) -> str:
     return "\n".join(lines)
 
 
-def option_defaults(part: Part, struct: str) -> str:
+def option_defaults(part: Part, struct: str, coverage: Literal["all", "some"] = "all") -> str:
     """Fill in the defaults of a table that describes every option of a config struct.
 
-    The other columns are written by hand, and so is a default in italics.
+    The other columns are written by hand, and so is a default in italics. With `some`, the table may leave out
+    options, for a struct that also has fields which only manor writes.
     """
     defaults = dict(_declared_options(pkgutil.resolve_name(struct)))
     header, rule, *rows = part.text.splitlines()
@@ -115,14 +120,15 @@ def option_defaults(part: Part, struct: str) -> str:
     described: list[str] = []
     for row in rows:
         _, label, default, description = row.split("|", 3)
-        names = re.findall("`(.+?)`", label)
+        names = [name.replace("_", "-") for name in re.findall("`(.+?)`", label)]
         if unknown := [name for name in names if name not in defaults]:
             raise ValueError(f"{struct} has no option {', '.join(unknown)}")
         described += names
         if not default.strip().startswith("*"):
             default = f" {_default_cell([defaults[name] for name in names])} "
         table.append(f"|{label}|{default}|{description}")
-    if missing := [option for option in defaults if not any(_overlap(option, name) for name in described)]:
+    missing = [option for option in defaults if not any(_overlap(option, name) for name in described)]
+    if missing and coverage != "some":
         raise ValueError(f"no row describes {', '.join(missing)} of {struct}")
     return "\n".join(table)
 
@@ -201,7 +207,22 @@ def bad_releases(_part: Part) -> str:
     return "\n".join(lines)
 
 
+def api_routes(_part: Part) -> str:
+    """Return the table of verwalter's routes, from its OpenAPI document."""
+    # No handler runs, so a mock can stand for every component of the daemon.
+    unused = mock.MagicMock()
+    table = routes(unused, unused, CertificateHandlers(unused, unused), EnvHandlers(unused, unused, unused))
+    lines = ["| Route | Purpose | Parameters | Token |", "|---|---|---|---|"]
+    for path, methods in build_document(table)["paths"].items():
+        for method, operation in methods.items():
+            query = ", ".join(f"`{one['name']}`" for one in operation["parameters"] if one["in"] == "query")
+            token = " or ".join(choice["token"][0] for choice in operation["security"]) or "none"
+            lines.append(f"| {method.upper()} `{path}` | {operation['summary']} | {query} | {token} |")
+    return "\n".join(lines)
+
+
 GENERATORS: dict[str, Callable[..., str]] = {
+    "api-routes": api_routes,
     "bad-releases": bad_releases,
     "compose-keys": compose_keys,
     "defaults": option_defaults,

@@ -16,7 +16,7 @@ from tests.docs.pages import DOCS, commands, is_shown, write_files
 from tests.docs.procedures import Computer
 from tests.waiting import NODE_ERRORS, wait_until
 
-SCHEDULERS = DOCS / "howto/schedulers"
+SCHEDULERS = DOCS.parent / "examples/custom-scheduler"
 each_example = pytest.mark.parametrize("example", ["main.py", "main.lua"])
 RELEASES = {name: {"daemons": {"web": {"image": f"site.{name}", "config": "/web.yaml"}}} for name in ("v9", "v10")}
 NODES = {"alpha": {"state": "alive"}, "beta": {"state": "dead"}, "gamma": {"state": "suspect"}}
@@ -65,7 +65,7 @@ def write_site(directory, greeting):
 @pytest.mark.example
 @pytest.mark.timeout(900)
 def test_the_guide_works_as_written(tmp_path):
-    guide = (DOCS / "howto/custom-scheduler.md").read_text()
+    guide = (SCHEDULERS / "README.md").read_text()
     trial, activation = guide.split("## Make it active")
     with installed_machines(2) as cluster:
         user = Computer(cluster, tmp_path / "config", tmp_path / "site")
@@ -88,6 +88,8 @@ def test_the_guide_works_as_written(tmp_path):
         user.manor("setup", "--default-sandbox", *cluster.names)
         user.manor("deploy")
         write_files(guide, user.directory)
+        (user.directory / "nodes/verwalter/scheduler/v2").mkdir()
+        shutil.copy(SCHEDULERS / "main.py", user.directory / "nodes/verwalter/scheduler/v2")
         follow(trial)
         assert greeters("first") == set()  # the built-in scheduler calls its instance `web-a.0`
         follow(activation)

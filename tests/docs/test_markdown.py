@@ -53,13 +53,18 @@ def test_a_table_must_have_exactly_the_options_of_its_struct(generate, tmp_path,
         generate(tmp_path / "page.md")
 
 
+def test_a_table_of_some_options_may_leave_out_others(generate, tmp_path):
+    text = OPTIONS.replace(", `release`", "").replace("ProjectRole", "ProjectRole some")
+    (tmp_path / "page.md").write_text(text)
+    assert generate(tmp_path / "page.md") == text.replace("`outdated`", "none")
+
+
 @pytest.mark.parametrize(
     ("page", "names"),
     [
         ("getting-started.md", "Dockerfile compose.yaml index.cgi"),
-        ("howto/custom-scheduler.md", "main.py roles.yaml verwalter.yaml"),
-        ("howto/podman.md", "limits.yaml podman.render.yaml roles.yaml v1.yaml wiki.service.j2"),
-        ("howto/previews.md", "compose.yaml"),
+        ("../examples/custom-scheduler/README.md", "roles.yaml verwalter.yaml"),
+        ("teams/staging.md", "compose.yaml"),
     ],
 )
 def test_the_files_that_system_tests_take_from_a_page_are_found(tmp_path, page, names):

@@ -89,7 +89,7 @@ def test_every_command_prints_what_the_text_shows(cluster: Cluster, tmp_path: Pa
             raise NotAsWritten(f"{typed}: does not print {missing} but:\n{done.stdout[-3000:]}")
         return True
 
-    for typed, shown in commands((ROOT / "docs/tutorial.md").read_text()):
+    for typed, shown in commands((ROOT / "docs/tools/tutorial.md").read_text()):
         if typed == "manor status":  # which changes nothing: what it shows may take a moment to become true
             wait_until(functools.partial(type_in, typed, shown), typed, within_s=300, tolerate=NODE_ERRORS)
         else:

@@ -1,8 +1,9 @@
-"""The snippets in the how-to guides work as written."""
+"""The files of examples/podman work on real nodes."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -12,7 +13,6 @@ import pytest
 from manor.cli.demo.cluster import Cluster
 from manor.deploy.provision.packages import fetch_dependencies
 from tests.cli.demo.snapshot import installed_machines
-from tests.docs.pages import write_files
 from tests.waiting import NODE_ERRORS, wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -56,7 +56,7 @@ def install_podman(cluster: Cluster, directory: Path) -> None:
 @pytest.mark.longest
 @pytest.mark.timeout(900)
 def test_podman_instead_of_lithos(tmp_path: Path) -> None:
-    write_files((ROOT / "docs/howto/podman.md").read_text(), tmp_path / "nodes")
+    shutil.copytree(ROOT / "examples/podman/nodes", tmp_path / "nodes")
     with installed_machines(3) as cluster:
         install_podman(cluster, tmp_path)
 

@@ -1,0 +1,1 @@
+daemons: { web: { image: "docker.io/library/nginx:1.26" } }

@@ -1,0 +1,2 @@
+allow-commands: [systemctl]
+allow-paths: [/etc/systemd/system/*.service]
