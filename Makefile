@@ -91,7 +91,7 @@ test-install: setup
 release: setup
 	scripts/release
 
-# arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/tested.md
+# arm64 under QEMU, Ubuntu's differences and Debian 13's buildah; see docs/measured.md
 test-targets:
 	@scripts/setup demo test targets
 	$(PYTEST) --stage=$@ $(ARGS)
@@ -103,7 +103,7 @@ test-backups:
 	@scripts/install-backup-servers $(SERVERS)
 	MANOR_TEST_SERVERS=$(SERVERS) MANOR_TEST_WEED=$(SERVERS)/s3/bin/weed $(PYTEST) --stage=$@ -v -n 2 --whole-files $(ARGS)
 
-# Replicated volumes on real Ceph daemons, and random faults under them: SEED=, FAULTS=, MINUTES=. See docs/internals/storage.md.
+# Replicated volumes on real Ceph daemons, and random faults under them: SEED=, FAULTS=, MINUTES=. See tests/data/storage/__init__.py.
 test-storage:
 	@scripts/setup demo test smoke slow
 	$(PYTEST) --stage=$@ -v -n 2 --whole-files $(ARGS)
@@ -119,7 +119,7 @@ test-future:
 	@scripts/install-newest-client $(FUTURE)
 	MANOR_FUTURE_CLIENT=$(FUTURE)/client/bin/manor $(PYTEST) --stage=$@ -v -rP $(ARGS)
 
-# Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See docs/internals/chaos.md.
+# Random faults on real nodes: SEED=, MINUTES=, or REPLAY=FILE. See tests/chaos/__init__.py.
 chaos:
 	@scripts/setup demo chaos
 	.venv/bin/python -m tests.chaos $(SEED:%=--seed %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS) $(OR_CANCEL_PASS)
@@ -129,17 +129,17 @@ test-chaos:
 	@scripts/setup demo test chaos
 	$(PYTEST) --stage=$@ -v --timeout 1200 $(ARGS)
 
-# Random operator commands on real nodes: SEED=, COMMANDS=, MINUTES=, MIX=data, or REPLAY=FILE. See docs/internals/sequences.md.
+# Random operator commands on real nodes: SEED=, COMMANDS=, MINUTES=, MIX=data, or REPLAY=FILE. See tests/sequences/__init__.py.
 sequences:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.sequences $(SEED:%=--seed %) $(MIX:%=--mix %) $(COMMANDS:%=--commands %) $(MINUTES:%=--minutes %) $(REPLAY:%=--replay %) $(ARGS) $(OR_CANCEL_PASS)
 
-# Restores to random moments, checked against a ledger: SEED=, RESTORES=, NODES=, MINUTES=. See docs/internals/restore-trial.md.
+# Restores to random moments, checked against a ledger: SEED=, RESTORES=, NODES=, MINUTES=. See tests/restores/__init__.py.
 restores:
 	@scripts/setup demo test smoke
 	.venv/bin/python -m tests.restores $(SEED:%=--seed %) $(RESTORES:%=--restores %) $(NODES:%=--nodes %) $(MINUTES:%=--minutes %) $(ARGS) $(OR_CANCEL_PASS)
 
-# What containers observe, and what a Dockerfile builds, under a real Docker engine; see docs/internals/docker-reference.md
+# What containers observe, and what a Dockerfile builds, under a real Docker engine; see tests/deploy/compose/reference/__init__.py
 record-docker:
 	@scripts/setup demo test
 	.venv/bin/python -m tests.deploy.compose.reference

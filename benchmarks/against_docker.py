@@ -10,6 +10,18 @@ generated. The releases of `storefront` are built beforehand, and Chromium visit
 `variants` has the small project with a `RUN` after its `COPY`, with 20,000 files to copy, and of an ordinary user.
 
 With latency, ssh has its default settings: Docker's command opens a connection, and manor keeps its own for a minute.
+
+- `large` has eight services, four from one Dockerfile. A change may take twice as long as with a tenth of the size.
+- In `orders`, the Django service has a volume, so connections wait in each update. Two requests in five insert a row,
+  and half of those upload 100 kB. Docker's outage is the longest time between two successful responses.
+- In `storefront`, one new visitor follows another after a second, loads a script with a click, and uploads a photo. Two
+  tabs of each release stay open: one streams during the update, and the other waits until after the rollback. A request
+  that the browser itself cancels after status 200 does not count as failed.
+- In `staged`, buildah is slower because it makes more passes: it pipes the files into a container, archives them,
+  copies the archive and unpacks it. Docker's builder must send the layer, which Docker Compose need not.
+
+Docker's time depends less on the machine's speed than manor's, so a slower machine gives higher ratios. Without a
+change, most of manor's time goes to Python's imports.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ A round is timed from a node's report of a crash to the announcement of the sche
 the last node has it. The CPU time of a change lasts until all is quiet again, less what a quiet leader uses meanwhile.
 For a takeover the leader is killed and started again, and timed from its first heartbeat until the last node has its
 schedule. `simulated_nodes.py` says what the simulation leaves out.
+
+A leader of 1,000 nodes needs a CPU to itself: on a saturated machine it misses heartbeats.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ Only the last sets `watch: auto`, without which they would stay.
 
 If a request fails that should not, or the run breaks off, a directory /var/tmp/manor-bench-logs-* keeps the node's logs
 and the times of the failed requests. The project's nginx writes its errors to `lithos/`, like every container.
+
+The parts' names are `crash`, `stream`, `unhealthy` and `errors`. On an overloaded machine, the waiting requests can
+exceed the 1,024 connections of the project's own nginx.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ The loss is the time from the first order that the restore lacks to the last one
 
 The S3 server shares this machine's CPUs and disk, which counts against streaming in `pgbench`.
 A small run takes the first moment that will do, and uses SFTP if SeaweedFS is not installed.
+
+The parts are `rows_on_three`, `rows_on_one`, `uploads_on_three`, `uploads_on_one`, `pgbench`, `idle` and `pauses`. All
+but the last need SeaweedFS: run `scripts/install-backup-servers /var/cache/manor-tests/backup-servers` once.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """A replicated volume on three real nodes: commit latency beside a local disk and plain RBD, memory, and failover.
 
 The nodes share this machine's disk and have no network delay. They map images through librbd and FUSE.
+
+New files pay for the `sync` mount, which keeps uploads that are never flushed.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ in the nftables maps, but only `db` runs containers. The peer is a direct connec
 Undeclared ports are measured from a container with `networks`, to a service on its own node and to one on another. The
 peer is the instance's own address. Across nodes that crosses the tunnel too, so a second peer is a connection between
 the two nodes themselves, without containers.
+
+Most of that cost is the tunnel and the containers' links. A real network adds its latency to both sides.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-/** Entry point of the web UI: navigation and the table of pages. `docs/internals/web-ui.md` describes the layout. */
+/**
+ * Entry point of the web UI: navigation and the table of pages.
+ *
+ * `api/` has a typed function for each route, `lib/` has logic that needs no browser, `components/` has what pages
+ * share, and `pages/` has a file for each page. A new page also needs a line here and a browser test.
+ *
+ * Both agents serve the application, and it sends requests only to its own origin. It computes neither health nor a
+ * project's state: it shows `/v1/problems` and `/v1/projects`. `scripts/generate_api_types.py` writes `api/types.ts`.
+ * `/#token=TOKEN` signs in through `/v1/login`, because a fragment never reaches a server's log.
+ *
+ * `scripts/node web/dev/server.ts --nodes 100` starts a simulated cluster, and
+ * `scripts/node web/tests/screenshot.ts OUT.png /PATH` takes a screenshot.
+ */
 import "@fontsource-variable/source-sans-3/wght.css"
 import "@fontsource-variable/source-serif-4/wght.css"
 import "./style.css"

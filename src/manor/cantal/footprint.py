@@ -1,4 +1,8 @@
-"""Keep the agent's memory small, by tuning its libraries and the C allocator."""
+"""Keep the agent's memory small, by tuning its libraries and the C allocator.
+
+Most of a new agent's memory is imported code, so YAML, gossip, encryption and alerting are imported on first use. Only
+scraping, remote write and alerts load aiohttp.
+"""
 
 from __future__ import annotations
 

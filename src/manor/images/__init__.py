@@ -7,4 +7,8 @@ which is published last. vagga builds the images.
 A node calls `syncfs` instead of `fsync` per file, which would take tens of seconds for a typical image and could stall
 a leader. Uploads by rsync are copied before they are verified: an account that can write to the staging directory could
 otherwise keep a file open and change it later, in every image that shares it.
+
+A delivery is `begin` (the manifest), `objects`, `commit`, `spread` and the release, all below `/v1/delivery/`. Every
+request is idempotent, so the same push resumes after either side was killed. If the first node's disk fails, the sender
+tries another. A dead node is skipped, and later fetches the images that the schedule names.
 """

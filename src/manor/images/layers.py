@@ -8,6 +8,10 @@ Each of them has a file `.manor-layer` at its top:
 
 `below` lines name all lower layers, lowest first; only those of the topmost image count. A `deleted` path is removed
 from the lower layers before the image's own files are added. The file is untrusted input.
+
+Only a Compose service's config and mounted files are in its own image, so a changed setting sends a few kilobytes. As
+in Docker, a file that a later step deletes may still reach the nodes in a lower layer. verwalter reports an image once
+it has all layers, so the scheduler knows nothing of them.
 """
 
 from __future__ import annotations

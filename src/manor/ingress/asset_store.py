@@ -3,6 +3,9 @@
 A running release's files are collected in a directory of its own. When an update replaces the release, they are linked
 into the directory from which nginx serves what the service lacks. A file's time is when its release last ran.
 Each route has a directory of its own in both. Routes that got the same content for a path share one file by hard links.
+
+Mounting the merged files into the container would not do. Next.js and WhiteNoise list their files at their start, so an
+old instance would never serve the new ones, and Rails may read an old manifest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The format of node reports, and the leader's table of them. An invalid report affects only its sender."""
+"""The format of node reports, and the leader's table of them. An invalid report affects only its sender.
+
+The leader keeps only the fields that it knows, so a field's presence shows that both the node and its leader support
+it.
+"""
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final

@@ -1,4 +1,7 @@
-"""A LAN of network namespaces whose hosts run real lithos supervisors. Nothing touches the machine's own network."""
+"""A LAN of network namespaces whose hosts run real lithos supervisors. Nothing touches the machine's own network.
+
+Never use `network: routed` in a test outside such a namespace.
+"""
 
 import contextlib
 import os

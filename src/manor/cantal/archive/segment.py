@@ -6,6 +6,8 @@
     sections     each a `Section` in MessagePack, found and checked through the head
 
 Only heads stay in memory. A query reads one section of each segment, and unpacks the blocks that hold its series.
+
+A file of another version is skipped. A damaged file loses only its own two hours.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A `Cluster` is a directory with the nodes' disks, `cluster.json` and an ssh key and config. Every resource is recorded
 before it is created, so another process can clean up after a `kill -9`.
+
+A network partition detaches a node's link from the bridge, so packets are dropped silently. A power failure does that
+before it kills the processes; otherwise the host's kernel would close their connections and hide missing timeouts.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Both fail over to another node. Site requests are balanced round-robin; the web UI sticks to one node, for a consistent
 view. Web UI requests get the admin token, so anyone who can reach that port controls the demo cluster.
+
+The web UI shows the playground when `GET /playground/state` returns JSON; `web/src/api/playground.ts` has that API.
 """
 
 from __future__ import annotations

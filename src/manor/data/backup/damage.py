@@ -1,6 +1,9 @@
 """Notice that the repository has lost data, and keep new backups from depending on that data.
 
 restic stores nothing that its index lists, so a backup into a damaged repository succeeds and cannot be restored.
+
+So such a backup first rebuilds the index, and fails unless it can read its new snapshot back. `restic check` finds
+missing and truncated files; changed bytes are found only when a drill or restore reads them.
 """
 
 from __future__ import annotations

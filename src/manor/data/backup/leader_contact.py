@@ -1,4 +1,7 @@
-"""Whether this node's schedule can be trusted to say which volumes are still its own."""
+"""Whether this node's schedule can be trusted to say which volumes are still its own.
+
+A node without a leader deletes no backups, because its copies may be stale.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Load a dump into the new database of an isolated container. Any error that may have cost data is a failure."""
+"""Load a dump into the new database of an isolated container. Any error that may have cost data is a failure.
+
+Database clients can exit with 0 after an error. So a load also fails if the server or the client reports one, if the
+database ends up without the tables that the volume had, or if `restore` has not read the dump. The last is not noticed
+on a file system with `noatime`.
+"""
 
 from __future__ import annotations
 

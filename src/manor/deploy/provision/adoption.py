@@ -1,4 +1,8 @@
-"""Work out a cluster's record from its nodes, also from those that a release without records has set up."""
+"""Work out a cluster's record from its nodes, also from those that a release without records has set up.
+
+Where a node's files differ from its own record, they were edited by hand, and the difference is merged in. A machine
+that the others have removed is not merged, whatever its own record says.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Create and revoke tokens, and rotate keys."""
+"""Create and revoke tokens, and rotate keys.
+
+A new key is first accepted by all reachable nodes and then made active; only then is the old cluster key retired. Keys
+for secrets are never retired.
+"""
 
 from __future__ import annotations
 

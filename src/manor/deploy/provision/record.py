@@ -3,6 +3,8 @@
 Copies are merged, never overwritten. `merge_records` is commutative, associative and idempotent, and deletions leave
 tombstones. So a write that is interrupted, repeated, concurrent or based on a stale copy loses nothing, and revives
 nothing that was revoked, retired or removed.
+
+In a conflict the higher serial wins, and at equal ones the safe side: a member's removal, or disabled builds.
 """
 
 from __future__ import annotations

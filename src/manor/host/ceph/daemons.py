@@ -102,7 +102,8 @@ class Daemons:
         if all(pool.pool_name != name for pool in self._pool.osd_map().pools):
             self._pool.monitor("osd pool create", pool=name, pg_num=PLACEMENT_GROUPS)
         self._pool.monitor("osd pool application enable", pool=name, app="rbd")
-        self._pool.monitor("health mute", code="MGR_DOWN", sticky=True)  # none runs; see docs/internals/storage.md
+        # No manager runs; the package's docstring says why.
+        self._pool.monitor("health mute", code="MGR_DOWN", sticky=True)
 
     def _create_monitor(self) -> None:
         config = self.config

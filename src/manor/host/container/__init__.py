@@ -18,4 +18,11 @@ Pitfalls:
 - seccomp filters are compiled once by libseccomp and cached by digest. The default filter omits the x32 ABI.
 - The kernel merges pending standard signals, so `kill 1` inside a container could swallow the stop signal. lithos
   therefore sends init a real-time signal, which is queued.
+- bubblewrap leaves `/proc/sys` writable for root, and `core_pattern` is root on the host. init makes it read-only.
+- bubblewrap's `--cap-drop` leaves root its bounding set, so init empties it.
+- `--bind-fd` looks its source up by name again. If that was swapped, the start fails; it never mounts the wrong one.
+- The environment is passed through a descriptor, because a variable such as `LD_PRELOAD` would act on bubblewrap.
+- `--die-with-parent` takes effect too late for an early kill, so it is not used.
+- With `pid-1`, the process that runs a check or `exec` is a subreaper until the command's last descendant has exited.
+  The service so never inherits a child, whose failure PostgreSQL would take for a crash.
 """

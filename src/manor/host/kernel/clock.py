@@ -1,7 +1,17 @@
 """Steps of the wall clock, which show as a change of its offset from the boot clock.
 
-Durations use a monotonic clock. Whatever has to keep wall-clock times moves them along with each step; see
-`docs/internals/clocks.md`.
+Durations use a monotonic clock. Whatever has to keep wall-clock times moves them along with each step, and takes a
+time from the future as the present:
+
+- Deadlines, leases, drains and metric samples keep their remaining time. `verwalter/scheduler/clock_steps.py` moves
+  every time in the scheduler's state whose name ends in `_ts`. A generation is no time, and stays.
+- A cron job runs at most once for the time that was skipped.
+- Deletion by age counts a step forward only after a day. Off-site backups are ordered without the clock.
+- Commands take the cluster's time from the `Date` of a response.
+- Signed requests are refused beyond 60 s of skew. The leader and its followers sign with each other's time, so
+  schedules and reports get through; forwarded requests, cantal's queries and transfers do not.
+
+A process cannot see a step from before its start, so a boot with a clock that is ahead looks like downtime.
 """
 
 from __future__ import annotations

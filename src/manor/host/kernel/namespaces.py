@@ -1,4 +1,7 @@
-"""Create and join namespaces, using short-lived threads where the caller must stay outside."""
+"""Create and join namespaces, using short-lived threads where the caller must stay outside.
+
+Namespaces are joined with `setns`, because `ip netns exec` remounts `/sys` and hides the cgroup mounts.
+"""
 
 from __future__ import annotations
 

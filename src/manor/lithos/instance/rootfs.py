@@ -3,6 +3,9 @@
 All of it is mounted in a private mount namespace, from which the container is then launched, so it disappears with the
 container. Mount points are resolved inside the new root and used by descriptor: no symlink in an image or a volume can
 lead to the host.
+
+manor-init joins the user namespace last. All other namespaces belong to the host's root, so the container's
+capabilities do not extend to mounts or the network.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ A three-way merge of what was shipped before, what is shipped now, and what the 
 - and every other file that is replaced or deleted is set aside.
 
 Containers may be using the directory, so no symlink is followed.
+
+The files are copied, not overlaid: several containers share the directory, and overlays cannot share an upper layer.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 The notify directory is mounted into containers, not the socket, so that a new master can replace the socket.
 `master.pid` is unreadable to other users, who could otherwise lock it and keep a master from starting.
+
+A reload re-executes the master, unless only the entries of existing processes files have changed. It waits for the
+starts that make progress, and leaves the others to the next master. Each container's init writes the exit status to its
+`life` file, so it does not matter which master started it, or whether one ran when it exited. `READY=1` is lost while
+no master runs, so an instance that was starting then counts as ready at its `deadline`.
 """
 
 from __future__ import annotations

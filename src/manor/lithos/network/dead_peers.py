@@ -2,6 +2,8 @@
 
 A server that waits for its client sends nothing, so it would keep that client's transaction and locks. Nodes that are
 never declared dead, because they reboot quickly or no majority is left, are left to the keepalive of `links.py`.
+
+Connections are reset once, when the map first shows the node as dead, and only by the nodes of a living majority.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The cheap part of the self-test, which the supervisor repeats: settings, forwarding, peers and published ports."""
+"""The cheap part of the self-test, which the supervisor repeats: settings, forwarding, peers and published ports.
+
+Only the full self-test finds node ports that are rejected with "port unreachable" or lose large packets, and a firewall
+that forwards only between containers.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Compare a project's data with how a release left it, and say what was not compared.
 
 The scheduler's `data_checks.py` gathers the observations.
+
+A node does not observe a server that is down or lacks its client or standard login, a database elsewhere, a host path,
+a very large volume, or a file that is open for update.
 """
 
 from __future__ import annotations

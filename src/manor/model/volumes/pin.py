@@ -1,4 +1,8 @@
-"""The cluster's record of one named volume, and how to read it from a schedule. Times are ms since 1970."""
+"""The cluster's record of one named volume, and how to read it from a schedule. Times are ms since 1970.
+
+The id changes at each creation. The generation rises at each move, restore, load, promotion and failover, and when a
+fence is lifted. `host` says where the volume is used; a replicated volume's data is not stored there.
+"""
 
 from __future__ import annotations
 

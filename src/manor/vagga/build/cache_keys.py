@@ -1,6 +1,9 @@
 """Build cache keys. A container's version is a hash chain over its steps, so every prefix has its own.
 
 h0 = H(format, uids, gids)      hi = H(h(i-1), name of step i, its inputs, version of the container it uses)
+
+A version says what was requested, and an identity is a hash of the result. Images are named by identity. So a base that
+is rebuilt with the same content invalidates nothing, and any other invalidates everything above it.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@
 
 Unfinished directories are named `.tmp.*` and locked by their creator. Liveness is tracked with file locks, because a
 container and its host may share a project and see different PIDs.
+
+A cloned project may include a hostile `.vagga`, so its contents are opened without following symlinks, and containers
+see it read-only. That does not cover one that is created or deleted while a command runs, or that of another project
+nested in this one or in `external-volumes`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 This is a second implementation of COPY, so it takes only what `tests/vagga/dockerfiles/test_final_copies.py` compares
 with Docker. Everything else is left to the builder: the whole Dockerfile, if a doubt comes up after its instructions
 were chosen. The rules are those of `Copy` in tonistiigi/fsutil's copy/copy.go, which BuildKit calls for each source.
+
+A base image's ONBUILD can read any file, so this is done only if each base's config is known to have none. Extend
+`tests/vagga/dockerfiles/generated.py` before this module takes another flag or case.
 """
 
 from __future__ import annotations

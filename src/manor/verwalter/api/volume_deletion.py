@@ -1,4 +1,9 @@
-"""Delete a volume: its node completes its backup, the leader forgets it, and then each node deletes its own copy."""
+"""Delete a volume: its node completes its backup, the leader forgets it, and then each node deletes its own copy.
+
+The backup cannot wait for the deletion of the files, because a forgotten volume has no identity and no attached image.
+Its failure is only logged, so `manor` first requests the same backup with `POST /v1/last_backup`. Nodes forward the
+right to delete under the cluster key, so a compromised node can delete unused volumes too.
+"""
 
 from __future__ import annotations
 

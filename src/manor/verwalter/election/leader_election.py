@@ -8,6 +8,9 @@ its own epoch instead of stepping down.
 
 The caller passes in the time, the peers (`View`) and messages, performs the returned actions in order, and calls `tick`
 at `wake_at`.
+
+The default timers trade failover time against needless elections. In simulations, halving them halves a failover, but a
+leader that stalls for a second, as a busy machine does, is then often replaced. Timeouts grow with the cluster.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A peer counts towards the quorum until an operator forgets it: neither cantal dropping it nor a restarted cantal may
 turn a minority into a majority. Time is passed in, and other nodes' clocks are never used.
+
+- A node that is removed leaves the quorum while it still votes. Otherwise two nodes could not become one.
+- A node is admitted only while it runs, because a silent member could cost the majority.
+- The leader sends heartbeats to a forgotten node, which so learns from the schedule to stop its daemons.
+- A node that stays without a leader listens to forgotten nodes again: it may have missed the admission of its leader.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Evaluate cluster health in the daemon: gather a snapshot, query cantal, publish the `manor_problem` series."""
+"""Evaluate cluster health in the daemon: gather a snapshot, query cantal, publish the `manor_problem` series.
+
+Nothing is stored, so a new leader has to see a slow crash loop again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Image garbage collection: list the images in use for `lithos_clean`, and run it daily or when room is short."""
+"""Image garbage collection: list the images in use for `lithos_clean`, and run it daily or when room is short.
+
+An image is in use if the schedule names it, or if it was delivered within `delivery.keep-recent`. A schedule that names
+neither images nor removed roles deletes nothing. Space is short above `delivery.clean-above`, or when a delivery has
+not fitted; that delivery then waits for the collection.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,10 @@
 """Tell a restored database's first stream where it came from, so that its moments need not wait for a base.
 
 The restore leaves a note on the node. Functions raise OSError.
+
+The base that the restore used serves the new stream if the restore was to a moment of the same volume, a deployed
+service replayed the WAL before the swap, and that moment did not itself depend on an earlier stream's base. Otherwise
+the moments until the end of the next base are a gap.
 """
 
 from __future__ import annotations

@@ -14,5 +14,5 @@ Rules that are not obvious:
 - A node whose report has not arrived, as after a leader change, keeps its instances: unknown labels are not missing
   labels.
 - The very first schedule waits up to five seconds for reports, so that instances need not be moved soon after.
-- Commands before a first version are retried after 2, 4, 8 and then every 10 s, while the database starts.
+- A command before a first version waits 2, 4, 8 and then 10 s for each retry that `first_version.py` allows.
 """

@@ -1,6 +1,9 @@
 """The life of a watch: it begins with an update, outlasts it, and gives way to the next.
 
 `watch_judge.py` reaches the verdict. Rollbacks and first versions are not watched.
+
+If v3 follows during the watch on v2, and a service fails that only v2 changed, the project returns to v1. If the update
+to v3 is undone, the watch on v2 starts again. After a migration, its errors may not be v2's own.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""When failures say nothing about a watched release. Counting stops then, and starts from zero afterwards."""
+"""When failures say nothing about a watched release. Counting stops then, and starts from zero afterwards.
+
+That is during maintenance mode and `manor restart`, while a node of the project does not respond, and while a service
+that is not judged is down, also in a project on a shared network.
+"""
 
 from __future__ import annotations
 
