@@ -23,6 +23,8 @@ EVENTS = (
 _FIRST_WRITE = EVENTS.index("crash")
 # With many more, starts queue up on a small machine, and manor rolls back the deployments whose pause is too long.
 _DEPLOYED_INSTANCES_MAX = 30
+# sshd drops connections while more than ten have not logged in yet.
+_RESTARTS_AT_ONCE = 6
 TIMEOUT_S = 300
 
 
@@ -69,7 +71,7 @@ class Run:
         elif event in ("reboot", "power-cut"):
             self._reboot(is_orderly=event == "reboot")
         else:
-            with ThreadPoolExecutor(len(self._checkouts) if event == "restart" else self._deployments_at_once) as pool:
+            with ThreadPoolExecutor(_RESTARTS_AT_ONCE if event == "restart" else self._deployments_at_once) as pool:
                 commands = {checkout: pool.submit(self._command, checkout, event) for checkout in self._checkouts}
             for checkout, command in commands.items():
                 if error := command.exception():
