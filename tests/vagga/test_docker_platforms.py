@@ -5,7 +5,8 @@ import os
 
 import pytest
 
-from manor.vagga.inputs.docker_engine import SNAPSHOTTER, IncompleteImage, pull_image
+from manor.vagga.errors import PreparationError
+from manor.vagga.inputs.docker_engine import SNAPSHOTTER, IncompleteImage, pull_image, pull_into_engine
 
 DOCKER = f"""#!/bin/sh
 cd "$(dirname "$0")"
@@ -46,3 +47,11 @@ def test_the_wanted_platform_is_saved(pull, api, wanted):
 def test_another_platform_from_an_older_engine_is_left_to_skopeo(pull):
     with pytest.raises(IncompleteImage, match="gave amd64 instead of arm64"):
         pull("1.45", "arm64")
+
+
+def test_a_failed_pull_does_not_fall_back_to_the_old_copy(pull, tmp_path):
+    cases = f"info) echo {SNAPSHOTTER} ;; image) echo amd64 1 ;; pull) echo 'no route to host' >&2; exit 1 ;;"
+    (tmp_path / "docker").write_text(f"#!/bin/sh\ncase $1 in {cases} esac\n")
+    pull_into_engine("app", "amd64", refresh=False)
+    with pytest.raises(PreparationError, match="no route to host; to use the `app` that Docker has, leave out --pull"):
+        pull_into_engine("app", "amd64", refresh=True)

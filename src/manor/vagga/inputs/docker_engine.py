@@ -77,9 +77,8 @@ def pull_into_engine(name: str, architecture: str | None, *, refresh: bool) -> N
         result = _docker("pull", "--quiet", f"--platform=linux/{wanted}", "--", name)
         if result.returncode:
             problem = f"`docker pull` failed: {_last_line(result.stderr)}"
-            if not (is_present and exports_layouts()):  # that store also gives a digest to what was never pushed
-                raise PreparationError(problem)
-            warn(f"{problem}; using the `{name}` that Docker has")
+            remedy = f"; to use the `{name}` that Docker has, leave out --pull or --refresh" if is_present else ""
+            raise PreparationError(problem + remedy)
 
 
 def has_image(name: str) -> bool:
