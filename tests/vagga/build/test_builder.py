@@ -536,9 +536,9 @@ def test_volumes_of_a_mixin_that_is_broken_are_kept(tiny: Tiny) -> None:
     for broken in (f"{more} }}", "nonsense: 1"):
         project.write("more.yaml", broken)
         result = project.run("_clean", "--unused-volumes")
-        assert result.returncode == 121 and b"the mixin `more.yaml`" in result.stderr
+        assert result.returncode == 126 and b"more.yaml" in result.stderr
     (project.root / "more.yaml").unlink()
-    assert project.run("_clean", "--unused-volumes").returncode == 121
+    assert project.run("_clean", "--unused-volumes").returncode == 126
     assert (project.root / ".vagga/.volumes/data/x").exists()
 
 

@@ -115,7 +115,7 @@ def test_mixins_and_local_files_have_their_order(project: ProjectFolder) -> None
         return f"!Command {{ container: c, run: [true], description: {text} }}"
 
     project.config(f"""\
-        mixins: [one.yaml, two.yaml, broken.yaml]
+        mixins: [one.yaml, two.yaml]
         commands: {{ main: {command("main")}, local: {command("main")} }}
     """)
     project.write(
@@ -126,7 +126,6 @@ def test_mixins_and_local_files_have_their_order(project: ProjectFolder) -> None
     )
     project.write("sub/deep.yaml", f"mixins: [../no]\ncommands: {{ over: {command('deep')} }}\n")
     project.write("sub/deep.yaml", f"commands: {{ over: {command('deep')}, deep: {command('deep')} }}\n")
-    project.write("broken.yaml", "commands: { x: !Nonsense }\n")
     project.write("vagga.local.yaml", f"commands: {{ local: {command('strong')} }}\n")
     result = project.run("_list", "-v")
     lines = {line.split()[0]: line.split()[1:] for line in result.stdout.decode().splitlines()}
@@ -138,8 +137,15 @@ def test_mixins_and_local_files_have_their_order(project: ProjectFolder) -> None
         "over": ["two", "(two.yaml)"],
         "deep": ["deep", "(sub/deep.yaml)"],
     }
-    warnings = [line for line in result.stderr.decode().splitlines() if "broken.yaml" in line]
-    assert len(warnings) == 1 and warnings[0].startswith("vagga: warning: ")
+
+
+@pytest.mark.parametrize("mixin", ["broken.yaml", "missing.yaml"])
+def test_a_mixin_that_cannot_be_read_is_an_error(project: ProjectFolder, mixin: str) -> None:
+    project.config(f"mixins: [{mixin}]\n")
+    project.write("broken.yaml", "commands: { x: !Nonsense }\n")
+    result = project.run("_list")
+    assert (result.returncode, result.stdout) == (126, b"")
+    assert mixin in result.stderr.decode()
 
 
 def test_a_newer_format_is_named_before_what_it_brings(project: ProjectFolder) -> None:
@@ -152,8 +158,15 @@ def test_a_newer_format_is_named_before_what_it_brings(project: ProjectFolder) -
     project.write("mixin.yaml", text)
     project.write("vagga.yaml", "mixins: [mixin.yaml]\n")
     result = project.run("_list")
-    assert result.returncode == 0
-    assert "vagga: warning: " in result.stderr.decode()
+    assert result.returncode == 126
+    assert "mixin.yaml:1:" in result.stderr.decode()
+
+
+def test_rules_that_select_nothing_are_an_error(project: ProjectFolder) -> None:
+    project.config("containers: { c: { setup: [!Copy { source: /work, path: /app, rules: ['!*.log'] }] } }")
+    result = project.run("_list")
+    assert result.returncode == 126
+    assert "these rules only exclude" in result.stderr.decode()
 
 
 def test_circles_and_missing_containers_are_named(project: ProjectFolder) -> None:

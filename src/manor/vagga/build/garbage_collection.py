@@ -349,8 +349,6 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
 
 def _unused_volumes(images: Images) -> Iterator[tuple[Path, str]]:
     project = images.project
-    if project.left_out:
-        raise PreparationError(f"the mixin `{project.left_out[0]}` cannot be loaded and may use volumes; fix it first")
     users = [*project.containers.values()]
     commands = [
         c

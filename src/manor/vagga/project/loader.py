@@ -49,7 +49,6 @@ class Project:
         inner: the current directory relative to the root; empty at the root.
         origins: `containers.NAME` or `commands.NAME` -> the file that defines it.
         watched: the state of every file that was read or looked for.
-        left_out: mixins that could not be loaded.
     """
 
     root: Path
@@ -59,7 +58,6 @@ class Project:
     origins: dict[str, str] = field(default_factory=dict)
     settings: Settings = field(default_factory=Settings)
     watched: dict[str, State] = field(default_factory=dict)
-    left_out: list[str] = field(default_factory=list)
 
 
 def find_project(extra_files: Sequence[str] = (), *, is_here: bool = False) -> tuple[Path, str]:
@@ -161,13 +159,8 @@ class _Files:
         found: list[tuple[str, Document[Config]]] = []
         for mixin in document.value.mixins:
             inner = path.parent / mixin
-            if inner in (*being_read, path):
-                continue
-            try:
+            if inner not in (*being_read, path):
                 found += self.collect(inner, (*being_read, path))
-            except ConfigError as error:
-                warn(f"a mixin is skipped: {error.problems[0]}")
-                self.project.left_out.append(mixin)
         return [*found, (self.shown(path), document)]
 
     def settings(self) -> Settings:

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import msgspec
 
-from manor.vagga.errors import warn
 from manor.vagga.inputs.file_digests import ProjectFiles, SelectedFile
 from manor.vagga.inputs.file_selection import Selection, parse_rules
 from manor.vagga.redaction import redact_urls
@@ -143,7 +142,7 @@ class FileSelectingStep(Step, frozen=True, kw_only=True):
             yield ("rules",), str(error)
         else:
             if not any(rule.includes for rule in rules):
-                warn(f"the rules {', '.join(self.rules)} only exclude, so nothing is selected; add `/` for all else")
+                yield ("rules",), "these rules only exclude, so nothing is selected; add `/` for all else"
 
     @property
     def selection(self) -> Selection:
