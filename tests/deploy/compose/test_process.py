@@ -16,6 +16,7 @@ from manor.deploy.deployment.assemble.start_times import up_timeout
 from manor.lithos.process_config import ContainerConfig
 from manor.model.release import ReleaseSpec
 from manor.model.responses import InstanceInfo, RoleInfo
+from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.runtime_config import Healthcheck, RuntimeConfig
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.steps.image_config import lithos_config
@@ -144,6 +145,26 @@ def test_a_host_name_that_earlier_releases_took_is_only_ignored(directory):
 def test_stop_signals(directory):
     assert "stop-signal: PWR" in image_yaml(directory, "stop_signal: '30'")
     assert "SIGTERM is sent instead" in compiled(directory, "stop_signal: SIGRTMIN+3").hazards
+    assert "stop-signal" not in image_yaml(directory, "", stop_signal="SIGRTMIN+3")
+
+
+def test_a_native_container_keeps_its_stop_signal_or_is_refused(directory):
+    def stop_signal(name):
+        text = lithos_config(directory, RuntimeConfig(cmd=["/bin/x"], stop_signal=name))
+        return load(text.encode(), "image.yaml", ContainerConfig, LITHOS).value.stop_signal
+
+    assert stop_signal("SIGPWR") == "PWR"
+    with pytest.raises(ConfigError, match="RTMIN"):
+        stop_signal("SIGRTMIN+3")
+
+
+def test_a_name_without_a_value_removes_the_variable_of_the_image(directory):
+    steps = compiled(directory, "environment: {APP_DEBUG: }").containers["shop-app"].setup
+    step = next(step for step in steps if isinstance(step, ImageConfig))
+    assert step.applied_to(RuntimeConfig(), {"APP_DEBUG": "1", "LANG": "C"}).variables == {"LANG": "C"}
+    counts = {"unset_environ": step.unset_environ}
+    assert step.sources(None, counts, BuildState(environ={"APP_DEBUG": "1"})) == counts
+    assert step.sources(None, counts, BuildState()) == {}
 
 
 def test_only_a_service_that_writes_to_a_volume_may_start_without_a_time_limit(directory):

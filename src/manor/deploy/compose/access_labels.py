@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from manor.deploy.compose.parser.model import Data
@@ -21,6 +21,12 @@ _RESTRICTING_LABELS: Final = (
     r"swag_auth=.",
 )
 _RESTRICTING_LABEL: Final = re.compile("|".join(_RESTRICTING_LABELS), re.IGNORECASE)
+# An image's labels are known only after the routes are compiled, so all that can narrow a router count.
+_NARROWING_LABEL: Final = re.compile(
+    r"traefik\.http\.routers\.[^.=]+\.((middlewares|tls\.options|entrypoints)=.|rule=.*(clientip|header|method|query|!))"
+    r"|traefik\.http\.middlewares\.",
+    re.IGNORECASE,
+)
 
 
 def check_access_labels(service: Service) -> None:
@@ -28,6 +34,22 @@ def check_access_labels(service: Service) -> None:
         if not is_protected_by_routes(service.data):
             cause = f"`{name[:80]}` restricts access through a proxy that manor does not configure"
             service.error(path, f"{cause}; write `basic-auth` or `allow` in `x-manor.routes`, and remove it")
+
+
+def find_image_restrictions(service: Data, image_labels: Mapping[str, str | None]) -> list[str]:
+    """Return the labels of a service's image that a proxy would obey, and whose restriction would be lost."""
+    stated = {name.lower() for name in all_labels(service)}
+    inherited = {name: value or "" for name, value in image_labels.items() if name.lower() not in stated}
+    has_routers = any(name.startswith("traefik.http.") for name in stated)
+    if is_protected_by_routes(service) or not (has_routers or has_open_route(service) or service.get("ports")):
+        return []
+
+    def restricts(name: str, value: str) -> bool:
+        if name.lower() == "traefik.enable":
+            return has_routers and value.lower() in ("false", "f", "0")
+        return bool(_RESTRICTING_LABEL.match(f"{name}={value}") or _NARROWING_LABEL.match(f"{name}={value}"))
+
+    return [name for name, value in inherited.items() if restricts(name, value)]
 
 
 def _find_restrictions(service: Service) -> Iterator[tuple[KeyPath, str]]:

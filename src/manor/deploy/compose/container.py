@@ -39,6 +39,7 @@ def image_overrides(service: Service) -> Data:
         "groups": spec.group_add,
         "work-dir": spec.working_dir or None,
         "search-path": spec.environment.get("PATH"),
+        "unset-environ": sorted(spec.environment.keys() - spec.variables.keys()),
         "stop-signal": spec.stop_signal,
         "expose": ports,
         "health-check": _health_check(service),

@@ -19,16 +19,16 @@ from msgspec.structs import replace
 from manor.host.container.accounts import Account, UnknownAccount, find_account
 from manor.host.kernel import rooted_paths
 from manor.host.kernel.signal_numbers import LinuxSignal
-from manor.vagga.errors import PreparationError, warn
+from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.runtime_config import RuntimeConfig
 from manor.vagga.steps.image_probes import StartRules, command_probes, port_probes
 from manor.vagga.steps.search_path import PATH, find_program
 
 IMAGE_CONFIG: Final = "/config/image.yaml"
 GENERATED_MARK: Final = "# Generated from the image's config."
-STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
-ALL_STOP_SIGNALS: Final = (*STOP_SIGNALS, "ABRT", "ALRM", "KILL", "PWR")  # for nodes that also know `start-rules`
-REPLICAS_MAX: Final = 100  # that get named volumes
+ALL_STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH", "ABRT", "ALRM", "KILL", "PWR")
+# This many replicas can get named volumes.
+REPLICAS_MAX: Final = 100
 
 
 class _Mount(msgspec.Struct, frozen=True):
@@ -115,7 +115,7 @@ def lithos_config(
         "supplementary-groups": sorted({*account.groups, *(resolve_user(root, f":{name}").gid for name in groups)}),
         "writable-root": True,
         "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,  # s6 insists on it
-        "stop-signal": _stop_signal(config.stop_signal or "TERM", ALL_STOP_SIGNALS if start_rules else STOP_SIGNALS),
+        "stop-signal": _stop_signal(config.stop_signal or "TERM", is_compose=start_rules is not None),
         "kill-timeout": 10,
         "fileno-limit": 65536,
         **_probes(root, config, ready_port, start_rules, mounted),
@@ -168,10 +168,12 @@ def find_signal(text: str, names: Sequence[str]) -> str | None:
     return next((name for name in names if wanted in (name, str(LinuxSignal[f"SIG{name}"].value))), None)
 
 
-def _stop_signal(text: str, supported: Sequence[str]) -> str | None:
-    if (name := find_signal(text, supported)) is None:
-        warn(f"lithos does not support the image's stop signal {text} and will send SIGTERM")
-    return name
+def _stop_signal(text: str, *, is_compose: bool) -> str | None:
+    """Return lithos's name for a signal. One that it cannot send stays, so the config is refused until overridden.
+
+    For a Compose service it is left out instead, because the deployment reports it as a hazard.
+    """
+    return find_signal(text, ALL_STOP_SIGNALS) or (None if is_compose else text)
 
 
 def _is_port(text: str) -> bool:

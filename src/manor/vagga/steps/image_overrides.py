@@ -57,6 +57,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
     groups: tuple[str, ...] = ()
     work_dir: str | None = None
     search_path: str | None = None
+    unset_environ: tuple[str, ...] = ()
     stop_signal: str | None = None
     expose: tuple[str, ...] = ()
     health_check: HealthCheckOverrides = HealthCheckOverrides()
@@ -84,14 +85,18 @@ class ImageConfig(Step, frozen=True, kw_only=True):
             "start_rules",
             "mounted",
             "optional_command",
+            "unset_environ",
         )
         return {name: value for name, value in inputs.items() if value or name not in later}
 
     def sources(self, files: ProjectFiles, counts: CacheInputs, result: BuildState) -> CacheInputs:
-        """Leave out the replicas of an image without volumes, so that scaling keeps the build that a cluster runs."""
-        if self.volume_replicas is None or self.volumes or result.image_config.volumes:
-            return counts
-        return {name: value for name, value in counts.items() if name not in ("volume_prefix", "volume_replicas")}
+        """Leave out the options that have no effect on this image, so that a cluster keeps the build that it runs."""
+        unused: list[str] = []
+        if self.volume_replicas is not None and not (self.volumes or result.image_config.volumes):
+            unused += ["volume_prefix", "volume_replicas"]
+        if result.environ.keys().isdisjoint(self.unset_environ):
+            unused.append("unset_environ")
+        return {name: value for name, value in counts.items() if name not in unused}
 
     def build(self, guest: BuildRoot) -> None:
         config = self.applied_to(guest.state.image_config, guest.state.environ)
@@ -119,7 +124,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
         return replace(
             base,
             cmd=base.cmd if self.command is None else list(self.command),
-            env=[f"{name}={value}" for name, value in environ.items()],
+            env=[f"{name}={value}" for name, value in environ.items() if name not in self.unset_environ],
             user=self.user or base.user,
             working_dir=self.work_dir or base.working_dir,
             stop_signal=self.stop_signal or base.stop_signal,

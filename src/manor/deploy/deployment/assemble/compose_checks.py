@@ -136,21 +136,6 @@ def check_built_mounts(compiled: Compilation, release: BuiltRelease) -> list[Fin
     return [finding for finding in findings if finding not in compiled.announced]
 
 
-def check_valueless_variables(project: Project, release: BuiltRelease) -> Iterator[Finding]:
-    """Find each name without a value under `environment` that the image sets. Docker would remove it."""
-    services = project.spec.services
-    own = {name: record for name, record in release.spec.services.items() if name in services}
-    for name, _, _, config in release.built(own):
-        for variable, value in services[name].environment.items():
-            if value is None and config.environ.get(variable):
-                yield Finding(
-                    Severity.HAZARD,
-                    f"`{visible(variable)}` has no value here, so `{name}` gets the one of its image, unlike in Docker",
-                    project.at("services", name, "environment"),
-                    'give it a value, such as `""`, or remove it to keep that of the image',
-                )
-
-
 def _known_volumes(compiled: Compilation) -> set[str]:
     """Return the volumes that need no announcement. Those of which each node has its own are not listed as existing."""
     return {*(compiled.facts.stored.volumes or ()), *compiled.facts.running.named_volumes}

@@ -43,6 +43,7 @@ from manor.deploy.deployment.assemble.finish import finish_release
 from manor.deploy.deployment.assemble.from_images import attach_images
 from manor.deploy.deployment.assemble.image_files import read_image_files
 from manor.deploy.deployment.assemble.image_pins import ImagePins
+from manor.deploy.deployment.assemble.image_settings import check_image_settings
 from manor.deploy.deployment.assemble.image_volumes import find_image_volumes
 from manor.deploy.deployment.assemble.layer_keys import record_container_digests
 from manor.deploy.deployment.assemble.lost_files import compose_files, find_lost_files
@@ -260,7 +261,7 @@ def build_release(compiled: Compilation, builder: _Builder, review: Review) -> B
     release = record_container_digests(project, compiled.root, release, facts.stored.encryptor)
     review.report(compose_checks.check_built_mounts(compiled, release))
     review.report(findings)
-    review.report(compose_checks.check_valueless_variables(project, release))
+    review.report(check_image_settings(project, release))
     review.report(check_secret_files(project, release))
     return with_lost_variables(dataclasses.replace(release, orphans=compiled.kept_orphans), project, facts)
 
