@@ -178,6 +178,16 @@ def test_messages_about_env_files_contain_no_values():
     assert "hunter2" not in str(problems)
 
 
+def test_a_password_that_an_unset_variable_would_cut_short_is_a_hazard():
+    diagnostics = Diagnostics()
+    parse_env("DB_PASSWORD=x$hunter2\nAPP_SECRET='x$y'\nB_SECRET=${A:-}\nURL=$A", ".env", {}, diagnostics)
+    assert [(finding.at.line, finding.severity.name) for finding in diagnostics.findings] == [
+        (4, "WARNING"),
+        (1, "HAZARD"),
+    ]
+    assert "hunter2" not in str(diagnostics.findings)
+
+
 def test_variables_cannot_grow_without_limit():
     diagnostics = Diagnostics()
     parse_env("A=x\n" + "A=$A$A\n" * 60, ".env", {}, diagnostics)

@@ -13,7 +13,7 @@ from manor.config.errors import Position
 from manor.config.expansion import ExpansionBudget
 from manor.config.files import read_input
 from manor.config.syntax_errors import decoded
-from manor.deploy.compose.parser.interpolation import interpolate
+from manor.deploy.compose.parser.interpolation import PASSWORD_NAME, interpolate
 from manor.deploy.compose.parser.model import Diagnostics, FileSource, from_disk, located
 
 FILE_BYTES_MAX: Final = MIB
@@ -119,13 +119,19 @@ def _expand(
     on_use: Callable[[str], object],
 ) -> str:
     # What looks like a variable's name is often the rest of a password, so it is not printed.
-    warning = f"the value of {name} refers to an unset variable; put it in single quotes if its `$` is literal"
+    cause, remedy = f"the value of {name} refers to an unset variable", "put it in single quotes if its `$` is literal"
+
+    def report_unset(_: object) -> None:
+        if PASSWORD_NAME.search(name):
+            diagnostics.hazard(at, cause, f"{remedy}, or write `${{NAME:-}}` if that may be empty")
+        else:
+            diagnostics.warn(at, f"{cause}; {remedy}")
 
     def report_use(name: str, **_: bool) -> None:
         on_use(name)
 
     try:
-        return interpolate(value, scope, lambda _: diagnostics.warn(at, warning), on_use=report_use)
+        return interpolate(value, scope, report_unset, on_use=report_use)
     except ValueError as error:
         diagnostics.error(at, f"{name}: {error}")
         return ""
