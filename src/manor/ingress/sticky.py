@@ -13,12 +13,13 @@ from typing import Final
 
 from manor.model.ingress.sticky_cookie import StickyCookie
 
-_ALWAYS_FIRST: Final = 10**12  # a weight. `backup` is the only other rank, and the service's IP needs it.
+# This is a weight. `backup` is the only other rank, and the service's IP needs it.
+ALWAYS_FIRST: Final = 10**12
 
 
 def instance_servers(addresses: Sequence[str], port: int, own: int | None) -> str:
     """Return the servers of the upstream for the position `own`, or for clients without a cookie."""
-    weights = (_ALWAYS_FIRST if position == own else 1 for position in range(len(addresses)))
+    weights = (ALWAYS_FIRST if position == own else 1 for position in range(len(addresses)))
     return "".join(
         f"server {address}:{port} weight={weight} max_fails=0; "
         for address, weight in zip(addresses, weights, strict=True)
@@ -34,7 +35,7 @@ def cookie_variables(variable: str, service: str, cookie: StickyCookie, addresse
     header = "; ".join([f"{name}=${variable}_served", *cookie.attributes])
     yield f'map $http_cookie ${variable}_sent {{ "~(?:^|;) *{pattern}=([0-9]+)(?:;|$)" $1; }}'
     yield f"map ${variable}_sent ${variable}_upstream {{ {suffixes}default -new; }}"
-    yield f'map $upstream_addr ${variable}_last {{ "~([0-9.]+):[0-9]+$" $1; }}'
+    yield f'map $upstream_addr$upstream_http_manor_instance ${variable}_last {{ "~([0-9.]+):[0-9]+$" $1; }}'
     yield f"map ${variable}_last ${variable}_served {{ {positions}}}"
     is_unchanged = r'"~^([0-9]*) (\1)?$"'  # or no instance's IP has served it
     yield f'map "${variable}_sent ${variable}_served" ${variable}_cookie {{ {is_unchanged} ""; default "{header}"; }}'

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import random
 import re
 import select
 import socket
@@ -24,7 +25,7 @@ import sys
 import time
 from typing import Final
 
-from manor.ingress.upload_socket import TARGET_HEADER
+from manor.ingress.upload_socket import INSTANCE_HEADER, TARGET_HEADER
 from manor.model.ingress.failures import Cause
 from manor.model.ingress.unavailable_page import UNAVAILABLE_PAGE
 
@@ -36,7 +37,11 @@ _STALL_S: Final = 5.0
 _LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 _LENGTH: Final = re.compile(rb"\r\nContent-Length: ([0-9]+)", re.IGNORECASE)
 _SUCCESS: Final = re.compile(rb"HTTP/1\.[01] 2")
-_START: Final = re.compile(rf"([^\n]*\n){TARGET_HEADER}: ([0-9.]+):([0-9]+) ([0-9]+)\r\n".encode())
+_START: Final = re.compile(
+    rf"(?P<line>[^\n]*\n){TARGET_HEADER}: (?P<address>[0-9.]+):(?P<port>[0-9]+) (?P<tries>[0-9]+)"
+    r"(?: tls=(?P<host>[!-~]{0,253})\S*)?"
+    r"(?: instances=(?P<instances>[0-9.,]+)-(?:new|(?P<position>[0-9]+)))?\r\n".encode()
+)
 _UNAVAILABLE: Final = (
     f"HTTP/1.1 503 Unavailable\r\nContent-Type: text/html\r\nRetry-After: 5\r\nManor-Pause: {Cause.REFUSED}\r\n"
     f"Content-Length: {len(UNAVAILABLE_PAGE)}\r\n\r\n{UNAVAILABLE_PAGE}"
@@ -44,9 +49,10 @@ _UNAVAILABLE: Final = (
 
 
 class _Hold:
-    """The start of a response, which nginx gets once it is released."""
+    """The start of a response, which nginx gets once it is released, with `added_header` as its first header."""
 
-    def __init__(self) -> None:
+    def __init__(self, added_header: bytes) -> None:
+        self.added_header = added_header
         self.response = bytearray()
         self.released = asyncio.Event()
 
@@ -58,7 +64,8 @@ async def _serve(listener: socket.socket) -> None:
 
     def accept() -> None:
         nonlocal used_at
-        with contextlib.suppress(OSError):  # the connection may be gone already
+        # The connection may be gone already.
+        with contextlib.suppress(OSError):
             upload = loop.create_task(_relay(listener.accept()[0]))
             uploads.add(upload)
             upload.add_done_callback(uploads.discard)
@@ -79,32 +86,58 @@ async def _relay(nginx: socket.socket) -> None:
             head += part
         if (start := _START.match(head)) is None:
             return
-        service = await _connect(start[2].decode(), int(start[3]), int(start[4]))
-        if service is None:
-            await loop.sock_sendall(nginx, _UNAVAILABLE)
-            return await _discard(nginx)
-        with service:
-            hold = _Hold()
-            response = asyncio.create_task(_send_response(service, nginx, hold))
-            try:
-                await _send_request(start[1] + head[start.end() :], nginx, service, hold)
-            finally:
-                response.cancel()
-                await asyncio.wait([response])
+        port = int(start["port"])
+        for address in _addresses(start):
+            async with contextlib.AsyncExitStack() as stack:
+                try:
+                    service = await _connect(stack, (address, port), start["host"], nginx)
+                except OSError:
+                    if _has_hung_up(nginx):
+                        return
+                    continue
+                hold = _Hold(f"{INSTANCE_HEADER}: {address}:{port}\r\n".encode() if start["instances"] else b"")
+                response = asyncio.create_task(_send_response(service, nginx, hold))
+                try:
+                    return await _send_request(start["line"] + head[start.end() :], nginx, service, hold)
+                finally:
+                    response.cancel()
+                    await asyncio.wait([response])
+        await loop.sock_sendall(nginx, _UNAVAILABLE)
+        await _discard(nginx)
 
 
-async def _connect(address: str, port: int, tries: int) -> socket.socket | None:
-    for _ in range(tries):
-        service = socket.socket()
-        service.setblocking(False)
-        service.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        service.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        with contextlib.suppress(OSError):
-            async with asyncio.timeout(_CONNECT_WITHIN_S):
-                await asyncio.get_running_loop().sock_connect(service, (address, port))
-            return service
-        service.close()
-    return None
+def _addresses(start: re.Match[bytes]) -> list[str]:
+    """Return the IPs to try: a sticky session's own, then the other instances', and last the service's."""
+    instances = start["instances"].decode().split(",") if start["instances"] else []
+    own = [instances.pop(int(start["position"]))] if start["position"] else []
+    random.shuffle(instances)
+    return [*own, *instances, *[start["address"].decode()] * int(start["tries"])]
+
+
+async def _connect(
+    stack: contextlib.AsyncExitStack, address: tuple[str, int], tls_host: bytes | None, nginx: socket.socket
+) -> socket.socket:
+    """Return a socket that takes the request in plain text, and that `stack` closes. Raises OSError."""
+    service = stack.enter_context(socket.socket())
+    service.setblocking(False)
+    service.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    service.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    async with asyncio.timeout(_CONNECT_WITHIN_S):
+        await asyncio.get_running_loop().sock_connect(service, address)
+    if tls_host is None:
+        return service
+    # A relay without TLS does not need the memory of `ssl`.
+    from manor.ingress.upload_tls import TlsConnection
+
+    connection = TlsConnection(service, tls_host)
+    handshake = asyncio.create_task(connection.shake_hands())
+    while not (await asyncio.wait([handshake], timeout=1))[0]:
+        if _has_hung_up(nginx):
+            handshake.cancel()
+            await asyncio.wait([handshake])
+            raise ConnectionAbortedError
+    handshake.result()
+    return await stack.enter_async_context(connection.plain_socket())
 
 
 async def _send_request(part: bytes, nginx: socket.socket, service: socket.socket, hold: _Hold) -> None:
@@ -165,11 +198,17 @@ async def _hold_response(service: socket.socket, hold: _Hold) -> bytearray:
 async def _send_response(service: socket.socket, nginx: socket.socket, hold: _Hold) -> None:
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError):
-        await loop.sock_sendall(nginx, await _hold_response(service, hold))
-        hold.response = bytearray()
+        start = await _hold_response(service, hold)
+        while (
+            b"\n" not in start and len(start) < _CHUNK_BYTES and (part := await loop.sock_recv(service, _CHUNK_BYTES))
+        ):
+            start += part
+        await loop.sock_sendall(nginx, start.replace(b"\n", b"\n" + hold.added_header, 1))
+        start.clear()
         while part := await loop.sock_recv(service, _CHUNK_BYTES):
             await loop.sock_sendall(nginx, part)
-            await asyncio.sleep(0)  # neither call lets others run if its socket is ready
+            # Neither call lets others run if its socket is ready.
+            await asyncio.sleep(0)
     with contextlib.suppress(OSError):
         nginx.shutdown(socket.SHUT_WR)
 

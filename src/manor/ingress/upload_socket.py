@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import Final
 
 SOCKET_FILE: Final = "uploads"
-# nginx sends this as the first header, with `ADDRESS:PORT TRIES`.
+# nginx sends this as the first header, with `ADDRESS:PORT TRIES[ tls=HOST][ instances=IP,IP-POSITION]`.
 TARGET_HEADER: Final = "Manor-Target"
+# For a sticky session, the relay adds this to the response, with the `IP:PORT` that has served it.
+INSTANCE_HEADER: Final = "Manor-Instance"
 _RETRY_S: Final = 10.0
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final
 
 from manor.ingress.nginx_syntax import QUIET
-from manor.ingress.sticky import cookie_variables, instance_servers
+from manor.ingress.sticky import ALWAYS_FIRST, cookie_variables, instance_servers
 from manor.ingress.tls_hops import TlsHops
-from manor.ingress.upload_socket import TARGET_HEADER
+from manor.ingress.upload_socket import INSTANCE_HEADER, TARGET_HEADER
 from manor.model.ingress.failures import Cause
 from manor.model.ingress.sticky_cookie import StickyCookie
 
@@ -107,7 +107,7 @@ class Upstreams:
         upload_socket: Path | None = None,
     ) -> None:
         self._upload_socket = upload_socket
-        self._upload_upstreams: dict[tuple[str, int], str] = {}
+        self._upload_upstreams: dict[tuple[str, int, str | None, bool], str] = {}
         self._release_addresses = release_addresses
         self._hops = hops
         self._addresses = addresses
@@ -139,25 +139,36 @@ class Upstreams:
         nginx's syntax. With `tls_domain`, the port speaks TLS, and no other domain shares the connections.
         """
         directives = self._prepare(service, headers, tls_domain)
+        position = ""
         if sticky and self._instance_addresses.get(service):
             variable = self._cookies.setdefault((service, sticky), f"sticky{len(self._cookies)}")
             name = self._sticky_upstreams.setdefault(
                 (service, port, tls_domain), f"sticky{len(self._sticky_upstreams)}"
             )
-            name += f"${{{variable}_upstream}}"
+            position = f"${{{variable}_upstream}}"
+            name += position
+            directives.append(f"proxy_hide_header {INSTANCE_HEADER};")
             directives.append(f"add_header Set-Cookie ${variable}_cookie always;")
             directives.append(QUIET)
         else:
             name = self._upstreams.setdefault((service, port, tls_domain), f"upstream{len(self._upstreams)}")
         grpc, http = ("grpcs", "https") if tls_domain else ("grpc", "http")
         directives.append(f"if ($is_once) {{ proxy_pass {http}://{name}-once{uri}; }}")
-        # The relay cannot read TLS, and its address would not tell which instance a sticky session has got.
-        if self._upload_socket and not tls_domain and not sticky:
-            relayed = self._upload_upstreams.setdefault((service, port), f"upload{len(self._upload_upstreams)}")
-            target = f'set $upload_target "{self._addresses[service]}:{port} {TRIES}";'
-            directives.append(f"if ($is_upload) {{ {target} proxy_pass http://{relayed}{uri}; }}")
+        if self._upload_socket and (self._hops or not tls_domain):
+            directives.append(self._relay_uploads(service, port, uri, position, tls_domain))
         directives.append(f"if ($is_grpc) {{ grpc_pass {grpc}://{name}-grpc; }}")
         return " ".join([*directives, f"proxy_pass {http}://{name}{uri};"])
+
+    def _relay_uploads(self, service: str, port: int, uri: str, position: str, tls_domain: str | None) -> str:
+        """`position` is empty, or the variable with the end of the name of a sticky session's upstream."""
+        upstreams = self._upload_upstreams
+        name = upstreams.setdefault((service, port, tls_domain, bool(position)), f"upload{len(upstreams)}")
+        target = f"{self._addresses[service]}:{port} {TRIES}"
+        if tls_domain:
+            target += " tls=$host"
+        if position:
+            target += f" instances={','.join(self._instance_addresses[service])}{position}"
+        return f'if ($is_upload) {{ set $upload_target "{target}"; proxy_pass http://{name}{position}{uri}; }}'
 
     def forward_to_both(
         self, service: str, port: int, headers: Mapping[str, str], uri: str, tls_domain: str | None
@@ -197,12 +208,28 @@ class Upstreams:
             yield f"upstream {name} {{ {listed}{_KEEPALIVE} }}"
         for (address, port, tls_domain), name in self._address_upstreams.items():
             yield f"upstream {name} {{ {servers(self._via_hop(address, port, tls_domain), port)}{_KEEPALIVE} }}"
-        for (service, port), name in self._upload_upstreams.items():
-            direct = servers(self._addresses[service], port, is_backup=True)
-            yield f"upstream {name} {{ server unix:{self._upload_socket} max_fails=0; {direct}}}"
+        for key, name in self._upload_upstreams.items():
+            yield from self._upload_definitions(name, *key)
         yield from self._sticky_definitions()
         for service, name in self._log_formats.items():
             yield f"log_format {name} '{service} $status$failure $request_time $failed_query\\t{_LOG_LINE}';"
+
+    def _upload_definitions(
+        self, name: str, service: str, port: int, tls_domain: str | None, is_sticky: bool
+    ) -> Iterator[str]:
+        """Yield upstreams that lead to the relay. Their backups are for a time without one."""
+
+        def direct(virtual_ip: str) -> str:
+            if self._hops and tls_domain:
+                return self._hops.encrypting_address(virtual_ip, port, tls_domain)
+            return virtual_ip
+
+        listed = f"server unix:{self._upload_socket} max_fails=0; "
+        listed += servers(direct(self._addresses[service]), port, is_backup=True)
+        yield f"upstream {name}{'-new' * is_sticky} {{ {listed}}}"
+        for position, address in enumerate(self._instance_addresses[service] if is_sticky else ()):
+            own = f"server {direct(address)}:{port} weight={ALWAYS_FIRST} max_fails=0 backup; "
+            yield f"upstream {name}-{position} {{ {listed}{own}}}"
 
     def _via_hop(self, virtual_ip: str, port: int, tls_domain: str | None) -> str:
         return self._hops.address(virtual_ip, port) if self._hops and tls_domain else virtual_ip
