@@ -47,7 +47,7 @@ def test_tokens_roles_origins_and_hosts(tmp_path: Path, namespace: str) -> None:
     tokens = tmp_path / "tokens.yaml"
     tokens.write_text(viewer_entry + operator_entry)
     tokens.chmod(0o600)
-    flags = ("--cluster-name", "c", "--api-token-file", str(tokens), "--bind-localhost")
+    flags = ("--cluster-name", "c", "--api-token-file", str(tokens), "--bind-localhost", "--insecure")
     agent = Agent(tmp_path, 1, *flags, host="10.99.0.1", port=22682, namespace=namespace)
     other = Agent(tmp_path, 2, *flags, host="10.99.0.1", port=22683, namespace=namespace)
     agent.host = other.host = "127.0.0.1"  # asked over loopback at first, where no token is needed
@@ -135,3 +135,29 @@ def test_a_request_is_good_once_also_after_a_hangup(tmp_path: Path, namespace: s
         wait_until(lambda: "agent.reloaded" in agent.log.read_text(), tolerate=OSError)
         assert "agent.restart_needed for=scan:" in agent.log.read_text()
         assert _status(agent, "/v1/status", Authorization=signed) == 401
+
+
+@pytest.mark.parametrize(("flags", "status"), [((), 401), (("--insecure",), 200)])
+def test_without_tokens_only_loopback_is_served(
+    tmp_path: Path, namespace: str, flags: tuple[str, ...], status: int
+) -> None:
+    agent = Agent(tmp_path, 1, "--bind-localhost", *flags, host="10.99.0.1", port=22682, namespace=namespace)
+    agent.host = "127.0.0.1"
+    with running(agent):
+        agent.host = "10.99.0.1"
+        assert _status(agent, "/v1/status") == status
+
+
+def test_gossip_without_a_key_is_refused_unless_the_agent_has_taken_part_before(tmp_path: Path, namespace: str) -> None:
+    def agent(*flags: str) -> Agent:
+        flags = ("--cluster-name", "c", "--bind-localhost", "--storage-dir", str(tmp_path / "storage"), *flags)
+        created = Agent(tmp_path, 1, *flags, host="10.99.0.1", port=22682, namespace=namespace)
+        created.host = "127.0.0.1"
+        return created
+
+    with pytest.raises(AssertionError, match=r"gossip on 10\.99\.0\.1, where others can reach it, needs a cluster key"):
+        agent().start()
+    with running(agent("--insecure")):
+        pass
+    with running(member := agent()):
+        assert member.get("/v1/status")["peers"] != {}

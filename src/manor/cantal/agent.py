@@ -102,6 +102,7 @@ def parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
         help=f"key that authenticates nodes (default: {CLUSTER_KEY_FILE}, if it exists)",
     )
     add("--api-token-file", type=Path, metavar="FILE", help=f"API tokens (default: {TOKENS_FILE}, if it exists)")
+    add("--insecure", action="store_true", help="serve other hosts without tokens, and gossip without a key")
     add("--receivers-file", type=Path, default=RECEIVERS_FILE, metavar="FILE", help="of `manor alerts` (%(default)s)")
     add(
         "--verwalter-url",

@@ -59,6 +59,7 @@ AT_START: Final = ("archive", "gossip", "scan", "series")  # sections of agent.y
 
 EXIT_USAGE: Final = 2
 EXIT_NETWORK: Final = 83
+_PEERS_FILE: Final = "peers.json"
 
 
 class CannotStart(ManorError):
@@ -115,7 +116,7 @@ class AgentProcess:
         """Run until a signal arrives or a component crashes. Raises CannotStart if an address cannot be bound."""
         loop = asyncio.get_running_loop()
         self._end = loop.create_future()
-        self._warn_if_open()
+        self._require_key_for_gossip()
         self._worker = Worker()
         identity = Identity(
             self._machine_id.hex(), self._name, self._options.interval, self._options.keep_history / 1000
@@ -209,13 +210,16 @@ class AgentProcess:
                 last = tick.number
             await asyncio.sleep(WATCH_EVERY_S if last else 0.1)
 
-    def _warn_if_open(self) -> None:
-        if self._options.host.is_loopback or self._keys is not None:
+    def _require_key_for_gossip(self) -> None:
+        """Refuse gossip that any host could join. A member of such a cluster goes on, since failover needs it."""
+        options = self._options
+        if options.host.is_loopback or options.cluster_name is None or self._keys is not None:
             return
-        if self._tokens is None:
-            log.warning("agent.open host=%s: the API is exposed without authentication", self._options.host)
-        elif self._options.cluster_name is not None:
-            log.warning("agent.no_key: with tokens but without a cluster key nodes cannot query each other")
+        if not (options.insecure or (options.storage_dir and (options.storage_dir / _PEERS_FILE).exists())):
+            remedy = "create one with `verwalter-ctl key generate`, or pass `--insecure`"
+            raise CannotStart(f"gossip on {options.host}, where others can reach it, needs a cluster key; {remedy}")
+        if self._tokens is not None or not options.insecure:
+            log.warning("agent.no_key: without a cluster key nodes cannot query each other")
 
     def _members(self) -> list[Member]:
         return self._membership.members() if self._membership is not None else []
@@ -268,6 +272,7 @@ class AgentProcess:
             open_to_loopback=True,
             manners=FORGIVING,
         )
+        service.doorkeeper.is_open_without_tokens = self._options.insecure
         service.doorkeeper.tokens_in_clear = not self._directory.agent.tls.require
         AgentApi(
             self._collector,
@@ -353,7 +358,7 @@ class AgentProcess:
             own_addresses=self._own_addresses,
             numbers=self._directory.agent.gossip,
             keys=self._keys.purpose("gossip") if self._keys is not None else None,
-            file=options.storage_dir / "peers.json" if options.storage_dir is not None else None,
+            file=options.storage_dir / _PEERS_FILE if options.storage_dir is not None else None,
             scan_age_ms=self._collector.scan_age_ms,
             on_failure=lambda error: self._died(EXIT_NETWORK, error),
         )

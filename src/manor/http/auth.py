@@ -45,10 +45,14 @@ class Authenticator:
     def __init__(self, tokens: Tokens | None, verifier: RequestVerifier | None, *, open_to_loopback: bool) -> None:
         self.tokens = tokens
         self.verifier = verifier
-        self.tokens_in_clear = False  # whether remote clients may send tokens without TLS
+        # Whether remote clients may send tokens without TLS.
+        self.tokens_in_clear = False
+        # Whether remote clients need no credentials while there are no tokens.
+        self.is_open_without_tokens = True
         self._open_to_loopback = open_to_loopback
         self._failures = FailureLimit()
-        self._failed_sign_ins = FailureLimit()  # separate, so that a stale cookie cannot block a new login
+        # This is separate, so that a stale cookie cannot block a new login.
+        self._failed_sign_ins = FailureLimit()
 
     async def identify(self, request: IncomingRequest, access: str, read_body: ReadBody) -> Identity | None:
         """Return the caller's identity, or None for an anonymous caller.
@@ -81,7 +85,9 @@ class Authenticator:
             # Exempt from the lockout: a container shares its node's address and could otherwise isolate it.
             return self._verify_signature(request, await read_body())
         if self.tokens is None:
-            return EVERYBODY
+            if self.is_open_without_tokens or is_loopback(remote):
+                return EVERYBODY
+            raise HttpProblem(401, "this agent has no tokens, so it serves no other host; give it a token file")
         token, _from_cookie = token_of(request.headers)
         if token is None:
             return THIS_MACHINE if self._open_to_loopback and is_loopback(remote) else None
