@@ -1,13 +1,16 @@
 """What `manor node` refuses, asks and says, before it changes anything."""
 
+import contextlib
 from argparse import Namespace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 from manor.cli.data.volumes import Volumes
 from manor.cli.doctor.cluster import check_size
+from manor.cli.nodes import node as node_commands
 from manor.cli.nodes.removal import NodeRemoval
 from manor.config.errors import ManorError
 from manor.data.volume_operations.access import VolumeAccess
@@ -67,6 +70,21 @@ def test_a_script_must_accept_that_such_a_volume_leaves_with_its_node(removal, c
     NodeRemoval(removal.cluster, removal.display, confirmed=True)._confirm_volumes_that_stay(
         view(None, "a", a="alive"), "a"
     )
+
+
+def test_a_drain_that_leaves_host_paths_behind_must_be_accepted(monkeypatch):
+    actions = []
+    monkeypatch.setattr(node_commands, "_node_name", lambda _, name: name)
+    monkeypatch.setattr(node_commands, "host_writers", lambda *_: ["shop/files"])
+    monkeypatch.setattr(node_commands, "warning_of_kills", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(node_commands, "change_node", lambda _, action: actions.append(action.node))
+    monkeypatch.setattr(node_commands, "read_view", lambda _: view(a="alive"))
+    monkeypatch.setattr(node_commands.ClusterView, "fetch", lambda _: view(a="alive"))
+    with pytest.raises(ManorError, match="nothing was changed; settle the hazard above, or accept it with --yes"):
+        node_commands._drain(Mock(options=Namespace(node="a", no_wait=True, yes=False)))
+    assert actions == []
+    node_commands._drain(Mock(options=Namespace(node="a", no_wait=True, yes=True)))
+    assert actions == ["a"]
 
 
 def test_a_dead_node_with_a_volume_is_not_removed(removal):

@@ -6,6 +6,7 @@ import contextlib
 
 from msgspec import Struct, to_builtins
 
+from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.nodes.drain import rebalancing_notice, wait_for_moves
 from manor.cli.nodes.removal import NodeRemoval, change_node, find_host, require_host
 from manor.cli.runner import Command, Context, Parser
@@ -79,8 +80,12 @@ def _node_name(context: Context, name: str) -> str:
 def _drain(context: Context) -> None:
     agent = context.agent
     name = _node_name(context, context.options.node)
-    for service in host_writers(context.connection.view(needs_leader=True), name):
-        warn(f"{service} moves, but what it has written to host paths stays on {name}", say=print)
+    hazards = [
+        f"{service} moves, but what it has written to host paths stays on {name}; constrain it to that node"
+        for service in host_writers(context.connection.view(needs_leader=True), name)
+    ]
+    if (refusal := report_hazards(hazards, context.note)) and not context.options.yes:
+        confirm(refusal=refusal)
     with warning_of_kills(context.connection, context.note):
         change_node(agent, DrainNode(node=name))
         staying = [] if context.options.no_wait else wait_for_moves(agent, name)
@@ -100,9 +105,9 @@ def _drain(context: Context) -> None:
         print(f"{name} is drained; `manor node activate {name}` lets it take instances again")
     view = ClusterView.fetch(agent)
     if silence := describe_silence(view, [name]):
-        warn(silence, say=print)
+        warn(silence)
     if runs := runs_on(view, name):
-        warn(f"a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}", say=print)
+        warn(f"a drain moves no job or one-off container, and {name} still runs {', '.join(runs)}")
 
 
 def _activate(context: Context) -> None:
@@ -154,6 +159,7 @@ def _node_argument(parser: Parser) -> None:
 def _drain_arguments(parser: Parser) -> None:
     _node_argument(parser)
     parser.add_argument("--no-wait", action="store_true", help="return before the instances have moved")
+    parser.add_argument("--yes", action="store_true", help="also move services that write to host paths")
 
 
 def _reboot_arguments(parser: Parser) -> None:
