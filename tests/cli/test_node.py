@@ -80,6 +80,7 @@ def test_a_drain_that_leaves_host_paths_behind_must_be_accepted(monkeypatch):
     monkeypatch.setattr(node_commands, "change_node", lambda _, action: actions.append(action.node))
     monkeypatch.setattr(node_commands, "read_view", lambda _: view(a="alive"))
     monkeypatch.setattr(node_commands.ClusterView, "fetch", lambda _: view(a="alive"))
+    monkeypatch.setattr(node_commands, "runs_on", lambda *_: [])
     with pytest.raises(ManorError, match="nothing was changed; settle the hazard above, or accept it with --yes"):
         node_commands._drain(Mock(options=Namespace(node="a", no_wait=True, yes=False)))
     assert actions == []
