@@ -19,6 +19,6 @@ A cell passes if it equals Docker's, or if `manor deploy` has refused it and cha
 remedy, the test follows it, and the cell must then equal Docker's. The writable layer of a service that mounts `.` is
 not compared after an edit, because that changes its built image.
 
-pytest's `-k whole` compares the table, and `-k seeded` a sample. `MANOR_MOUNT_CASES='secret-* none-missing-2'` selects
-rows. `python -m tests.deploy.compose.reference mounts` records only this table.
+pytest's `-k whole` compares the table in six parts, and `-k seeded` a sample.
+`python -m tests.deploy.compose.reference mounts` records only this table.
 """

@@ -1,7 +1,6 @@
 """After every event, manor keeps in every kind of mount what Docker keeps, or it has refused beforehand."""
 
 import fnmatch
-import os
 import re
 from collections import Counter
 
@@ -30,6 +29,12 @@ MAY_BE_REFUSED = (
     "file/*/edit-written",
     "source/*/edit-written",
 )
+# Each part of the table has a node to itself, because two cores cannot update all 180 instances at once.
+PARTS = (("missing",), ("empty", "image"), ("committed", "filled"), ("ignored", "source-ro"), ("private",), ("source",))
+
+
+def part_of(case):
+    return case.project.rpartition("-")[0]
 
 
 def matches(text, patterns):
@@ -77,10 +82,10 @@ def compare_with_docker(directory, cases):
 
 @pytest.mark.system
 @pytest.mark.slow
-@pytest.mark.timeout(3000)
-def test_the_whole_table(tmp_path):
-    patterns = os.environ.get("MANOR_MOUNT_CASES", "*").split()
-    compare_with_docker(tmp_path, [case for case in CASES if matches(case.name, patterns)])
+@pytest.mark.timeout(1500)
+@pytest.mark.parametrize("part", PARTS, ids="+".join)
+def test_the_whole_table(tmp_path, part):
+    compare_with_docker(tmp_path, [case for case in CASES if part_of(case) in part])
 
 
 @pytest.mark.system
@@ -94,3 +99,4 @@ def test_a_seeded_part_of_the_table(tmp_path):
 def test_docker_is_recorded_for_every_cell():
     recorded = {name: tuple(history) for name, history in read_recording().items()}
     assert recorded == {case.name: EVENTS for case in CASES}
+    assert sorted({part_of(case) for case in CASES}) == sorted(name for part in PARTS for name in part)
