@@ -20,7 +20,7 @@ from manor.cantal.store.series import Metadata, labels_of
         ("# TYPE commits counter\ncommits 5", [("commits", {}, 5)]),
         ("# TYPE commits counter\ncommits -5\n# HELP commits late\n# EOF\n", [("commits", {}, -5)]),
         ('# TYPE t histogram\nt_bucket{le="2"} 4 # {id="}"} 1 2.5\n# EOF', [("t_bucket", {"le": "2"}, 4)]),
-        ('\ufeff#x\r\n\r\n m { k = "v" , }\t+Inf 17 \r\n', [("m", {"k": "v"}, math.inf)]),
+        ('#x\r\n\r\n m { k = "v" , }\t+Inf 17 \r\n', [("m", {"k": "v"}, math.inf)]),
         (r'm{k="\\n\n\"\d # {"} 1e3', [("m", {"k": '\\n\n"\\d # {'}, 1000)]),
         ('{"m.x","k.y"="é"} 1', [("m.x", {"k.y": "é"}, 1)]),
         ('m 1\nm{k=""} 2', [("m", {}, 1)]),

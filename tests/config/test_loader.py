@@ -329,6 +329,8 @@ def test_bytes_that_are_not_utf_8_are_placed_and_a_byte_order_mark_is_not_counte
     with pytest.raises(ConfigError, match=r"^web.yaml:2:3: byte 0xff is not UTF-8; save the file in UTF-8$"):
         load("é: 1\né:".encode() + b"\xff", "web.yaml", Container, CANTAL)
     assert load(b"\xef\xbb\xbfexecutable: x", "web.yaml", Container, CANTAL).at("executable").column == 13
+    with pytest.raises(ConfigError, match=r"^web.yaml:2:3: byte 0x41 is not UTF-16-LE; save the file in UTF-8$"):
+        load("\ufeffé: 1\né:".encode("utf-16-le") + b"A", "web.yaml", Container, CANTAL)
     with pytest.raises(ConfigError, match="not UTF-8"):
         load("executable: é".encode("latin-1"), "web.yaml", Container, CANTAL)
 

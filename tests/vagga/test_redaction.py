@@ -2,7 +2,7 @@
 
 import pytest
 
-from manor.vagga.redaction import LINE_BYTES_MAX, Redactor, redact_urls
+from manor.vagga.redaction import LINE_BYTES_MAX, Redactor, read_secrets, redact_urls
 
 
 @pytest.mark.parametrize(
@@ -23,7 +23,7 @@ def test_credentials_in_urls(text, expected):
 @pytest.mark.parametrize(
     "file",
     [
-        "hunter2\r\n", "\ufeffhunter2", "first line\nhunter2\n", "export TOKEN='hunter2'", '{"a": "hunter2", "b": 1}',
+        "hunter2\r\n", "first line\nhunter2\n", "export TOKEN='hunter2'", '{"a": "hunter2", "b": 1}',
         "machine h login me password hunter2", "//host/:_authToken=hunter2", "index-url = https://me:hunter2@host/",
     ],
 )  # fmt: skip
@@ -55,3 +55,9 @@ def test_no_secret_reaches_the_terminal_or_the_store(tiny):
         assert b"https://***@example.invalid" in output and b"hunter" not in output
     assert b"+ T=***" in built.stderr
     assert [f for f in (project.root / ".vagga").rglob("*") if f.is_file() and b"hunter" in f.read_bytes()] == []
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_secret_saved_on_windows_is_masked(tmp_path, encoding):
+    (tmp_path / "token").write_text("hunter2\r\n", encoding=encoding)
+    assert b"".join(Redactor(read_secrets([str(tmp_path)])).stream([b"T=hunter2"])) == b"T=***"

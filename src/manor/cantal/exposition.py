@@ -50,7 +50,7 @@ def read(text: str, *, openmetrics: bool = False) -> tuple[dict[str, Metadata], 
     Like Prometheus, and unlike `prometheus_client`, this keeps names as sent and checks only each line's syntax. Of
     duplicate series the first wins. Timestamps and exemplars are ignored.
     """
-    text = text.removeprefix("\ufeff").replace("\r\n", "\n").rstrip() + "\n"
+    text = text.replace("\r\n", "\n").rstrip() + "\n"
     if openmetrics and not text.endswith("# EOF\n"):
         raise BadExposition("the data does not end with `# EOF`, so it may be truncated")
     metadata: dict[str, Metadata] = {}

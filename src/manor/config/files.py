@@ -10,9 +10,12 @@ from io import FileIO
 from pathlib import Path
 from typing import Final
 
+import webencodings
+
 WRITER_WITHIN_S: Final = 10.0
 
-_pipes: dict[tuple[int, int], bytes] = {}  # by device and inode: a pipe can be read only once
+# A pipe can be read only once, so its content is kept by device and inode.
+_pipes: dict[tuple[int, int], bytes] = {}
 
 
 def read_at_most(path: Path, most: int) -> bytes:
@@ -21,9 +24,10 @@ def read_at_most(path: Path, most: int) -> bytes:
         return _read(stream, most)
 
 
-def decode_text(content: bytes) -> str:
-    """Decode UTF-8 with or without a byte order mark, or UTF-16 as Windows PowerShell writes it."""
-    return content.decode("utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
+def decode_text(content: bytes, errors: str = "replace") -> str:
+    """Decode a user's file: UTF-8, unless a byte order mark says otherwise. `errors` is as for `bytes.decode`."""
+    text: str = webencodings.decode(content, webencodings.UTF8, errors)[0]
+    return text
 
 
 def read_input(path: Path, most: int) -> bytes:
@@ -37,7 +41,8 @@ def read_input(path: Path, most: int) -> bytes:
             poll = select.poll()
             poll.register(stream, select.POLLIN)
             is_ready = poll.poll(WRITER_WITHIN_S * 1000)
-            start = stream.read(1)  # None while a writer is silent, for example at a passphrase prompt
+            # This is None while a writer is silent, for example at a passphrase prompt.
+            start = stream.read(1)
             if start == b"" and not is_ready:
                 raise OSError(errno.ENXIO, "nothing writes to this pipe", str(path))
             os.set_blocking(stream.fileno(), True)

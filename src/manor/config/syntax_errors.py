@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Callable
 from typing import Any, Final
 
 from yaml import YAMLError
 
 from manor.config.errors import Position, shortened
+from manor.config.files import decode_text
 
 _EXOTIC_BREAKS: Final = ("\r", "\x85", "\u2028", "\u2029")  # line breaks in YAML, but not in every editor
 
@@ -87,21 +87,13 @@ class Lines:
 
 
 def decoded(text: bytes, file: str) -> tuple[str, tuple[Position, str] | None]:
-    """Decode UTF-8, or UTF-16 with a byte order mark. Return the text, or the position and message of the error."""
-    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):  # what PowerShell's `>` writes
-        try:
-            return text.decode("utf-16"), None
-        except UnicodeDecodeError:
-            return "", (Position(file, 1, 1), "the file is not valid UTF-16; save it in UTF-8")
-    body = text.removeprefix(codecs.BOM_UTF8)
+    """Decode a user's file. Return the text, or the position and message of the first invalid byte."""
     try:
-        return body.decode("utf-8"), None
+        return decode_text(text, "strict"), None
     except UnicodeDecodeError as error:
-        before = body[: error.start]
-        line = before.count(b"\n") + 1
-        column = len(before[before.rfind(b"\n") + 1 :].decode("utf-8")) + 1
-        byte = body[error.start]
-        return "", (Position(file, line, column), f"byte 0x{byte:02x} is not UTF-8; save the file in UTF-8")
+        lines = error.object[: error.start].decode(error.encoding).split("\n")
+        cause = f"byte 0x{error.object[error.start]:02x} is not {error.encoding.upper()}"
+        return "", (Position(file, len(lines), len(lines[-1]) + 1), f"{cause}; save the file in UTF-8")
 
 
 def syntax_problem(error: YAMLError, lines: Lines) -> tuple[Position, str]:

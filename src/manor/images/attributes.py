@@ -16,6 +16,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from manor.config.files import decode_text
 from manor.images.layers import LAYER_FILE
 from manor.model.delivery_errors import ImageMalformed
 from manor.model.path_names import escape_path, is_relative_path, unescape_path
@@ -77,13 +78,15 @@ def read_attributes(root: Path) -> dict[bytes, Attributes]:
         if not stat.S_ISREG(status.st_mode) or status.st_size > FILE_BYTES_MAX:
             raise ImageMalformed(f"{file}:1:1: expected a regular file of at most {FILE_BYTES_MAX >> 20} MiB")
         with open(os.open(file, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as opened:
-            text = opened.read(status.st_size) or b""
+            text = decode_text(opened.read(status.st_size) or b"", "surrogateescape")
     except FileNotFoundError:
         return {}
     except OSError as error:
         raise ImageMalformed(f"{file}: {error.strerror}") from error
+    except UnicodeError as error:
+        raise ImageMalformed(f"{file}: {error}; save the file in UTF-8") from error
     found = {}
-    for number, line in enumerate(text.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
+    for number, line in enumerate(text.encode(errors="surrogateescape").splitlines(), 1):
         if not (words := line.split()):
             continue
         try:

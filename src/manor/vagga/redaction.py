@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from manor.config.files import decode_text
+
 MASK: Final = "***"
 SECRET_BYTES_MAX: Final = 1 << 20
 FRAGMENT_LENGTH_MIN: Final = 5  # shorter parts of a secret file, such as `true`, are all over ordinary output
@@ -52,8 +54,10 @@ def read_secrets(paths: Iterable[str]) -> Iterator[str]:
     """Read secret files, or directories of them. A file that vagga cannot read is unreadable for the steps too."""
     for path in map(Path, paths):
         for file in filter(os.path.isfile, [path, *path.rglob("*")]):
-            with contextlib.suppress(OSError), open(file, "rb") as content:
-                yield os.fsdecode(content.read(SECRET_BYTES_MAX))
+            with contextlib.suppress(OSError), open(file, "rb") as stream:
+                content = stream.read(SECRET_BYTES_MAX)
+                # A step may print the bytes as they are, or the text that it has decoded.
+                yield from {os.fsdecode(content), decode_text(content)}
 
 
 class Redactor:
@@ -86,7 +90,7 @@ class Redactor:
 
 def _printed_forms(secret: str) -> Iterator[str]:
     """Yield a secret's lines and the values on them, both plain and as shells and HTTP clients encode them."""
-    lines = [line.strip() for line in secret.removeprefix("\ufeff").splitlines() if line.strip()]
+    lines = [line.strip() for line in secret.splitlines() if line.strip()]
     values = [value.strip("\"',") for line in lines for pattern in _VALUES for value in pattern.findall(line)]
     for part in {*lines, *values}:
         if len(part) >= FRAGMENT_LENGTH_MIN or [part] == lines:

@@ -19,6 +19,7 @@ from manor.cantal.integrations.integration import BasicAuth, Credentials, ExtraL
 from manor.cantal.promql.arrays import Labels
 from manor.cantal.promql.syntax import BadQuery, compile_regex
 from manor.cantal.store.series import Metadata, labels_of
+from manor.config.files import decode_text
 from manor.config.units import Check, Duration, Length, Range
 
 if TYPE_CHECKING:
@@ -152,7 +153,7 @@ class Target:
                         raise FetchFailed(f"more than {BYTES_MAX} bytes")
                     pieces.append(piece)
                 is_open = "openmetrics" in answer.headers.get("Content-Type", "")
-                return b"".join(pieces).decode("utf-8", "replace"), is_open
+                return decode_text(b"".join(pieces)), is_open
         raise FetchFailed("too many redirects")
 
     def _read(self, text: str, openmetrics: bool) -> tuple[Mapping[str, Metadata], list[tuple[Labels, float]]]:

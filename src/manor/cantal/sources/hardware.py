@@ -25,6 +25,7 @@ from manor.cantal.sources import sysfs
 from manor.cantal.sources.readers import NO_COLUMNS, SLOW, SeriesWriter, Tick
 from manor.cantal.sources.sysfs import read_text
 from manor.cantal.store.series import Columns, labels_of
+from manor.config.files import decode_text
 from manor.host.kernel.mounts import Mount, parse_mount
 
 Sample: TypeAlias = tuple[Labels, float]
@@ -303,7 +304,7 @@ class TextFiles:
         if not stat.S_ISREG(facts.st_mode) or facts.st_size > TEXT_FILE_BYTES_MAX:  # a FIFO would block
             return None
         try:
-            meanings, samples = exposition.read(path.read_text("utf-8"))
+            meanings, samples = exposition.read(decode_text(path.read_bytes(), "strict"))
         except ValueError:
             return None
         tick.table.meanings |= meanings

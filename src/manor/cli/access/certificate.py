@@ -9,6 +9,7 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.deploy.client import changes
 from manor.deploy.client.tables import span_ms
 from manor.deploy.client.wait import to_stderr
@@ -76,13 +77,13 @@ def _request(context: Context) -> list[CertificateInfo]:
 
 def _read(path: Path) -> str:
     try:
-        with path.open(encoding="utf-8-sig", errors="ignore") as file:
-            text = file.read(FILE_BYTES_MAX + 1)
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
         raise ManorError(f"{path}: {error.strerror}") from error
-    if len(text) > FILE_BYTES_MAX:
+    if len(content) > FILE_BYTES_MAX:
         raise ManorError(f"{path}: larger than {FILE_BYTES_MAX} bytes; expected one PEM chain or key")
-    return "\n".join(filter(None, map(str.strip, text.splitlines())))
+    return "\n".join(filter(None, map(str.strip, decode_text(content, "ignore").splitlines())))
 
 
 def _row(certificate: CertificateInfo) -> tuple[str, ...]:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.config.units import parse_duration
 from manor.data.backup.model import OFF_SITE, BackupFailed
 from manor.data.backup.protocol import CheckRepository, InitRepository
@@ -97,7 +98,7 @@ def _retention(text: str) -> dict[str, int]:
 
 
 def _read(file: Path | None, default: str) -> str:
-    return default if file is None else file.read_text("utf-8-sig", errors="replace").strip()
+    return default if file is None else decode_text(file.read_bytes()).replace("\r\n", "\n").strip()
 
 
 def _repository(options: argparse.Namespace, known: Repository) -> Repository:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context, Parser
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.config.findings import warn
 from manor.deploy.client.conditions.storage import (
     storage_reported,
@@ -92,8 +93,7 @@ def _name(text: str) -> str:
 def read_key(file: Path, user: str) -> str:
     """Read a Ceph key from the output of `ceph auth get-key`, or from the user's section of a keyring."""
     with open(file, "rb") as opened:
-        content = opened.read(_KEY_FILE_BYTES_MAX)
-    text = content.decode("utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig", errors="replace")
+        text = decode_text(opened.read(_KEY_FILE_BYTES_MAX))
     section = rf"\[client\.{re.escape(user)}\][^\[]*?\bkey\s*="
     match = re.search(rf"(?:\A|{section})\s*([A-Za-z0-9+/]{{38,}}=*)(?!\S)", text)
     if match is None:

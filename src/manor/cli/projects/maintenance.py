@@ -7,6 +7,7 @@ from typing import Final
 
 from manor.cli.runner import Command, Context, Parser
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.deploy.client import changes
 from manor.deploy.deployment.execute.ingress_changes import wait_for_maintenance
 from manor.deploy.deployment.execute.updates import apply_action
@@ -31,7 +32,7 @@ def _read_page(file: Path) -> str:
             content = stream.read(PAGE_BYTES_MAX + 1)
         if len(content) > PAGE_BYTES_MAX:
             raise ManorError(f"{file} exceeds {PAGE_BYTES_MAX // 1024} KiB; load its images from another site")
-        return content.decode("utf-8-sig") or _EMPTY_PAGE
+        return decode_text(content, "strict") or _EMPTY_PAGE
     except (OSError, UnicodeError) as error:
         raise ManorError(f"cannot read {file}: {error}; name an HTML file in UTF-8 with --page") from error
 

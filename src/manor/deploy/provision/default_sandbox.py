@@ -14,6 +14,7 @@ import yaml
 from pyrage import IdentityError, x25519
 
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.lithos.process_config import (
     DEFAULT_SANDBOX_KEY,
     DEFAULT_SANDBOX_PUBLIC_KEY,
@@ -54,7 +55,7 @@ def reset_sandbox(present: bytes) -> bytes:
 def _with_option(content: bytes) -> bytes:
     """Add the option to verwalter.yaml unless it is set, keeping comments, layout and line numbers."""
     try:
-        text = content.decode("utf-8-sig")
+        text = decode_text(content, "strict")
         root = yaml.compose(text, yaml.SafeLoader)
     except (UnicodeError, yaml.YAMLError):
         return content  # validation reports it

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.config.files import decode_text
 from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.key_files import parse_cluster_keys, parse_identities, sandbox_key_paths
 from manor.deploy.provision.keyring import (
@@ -84,7 +85,7 @@ def parse_files(name: str, files: Mapping[str, bytes]) -> NodeState:
     """Parse a machine's files, given by absolute path. Raises ManorError with the position of a mistake."""
 
     def text(path: str) -> str:
-        return files.get(path, b"").decode("utf-8-sig", errors="replace")
+        return decode_text(files.get(path, b""))
 
     sandboxes = sandbox_key_paths({path.removeprefix("/etc/"): content for path, content in files.items()})
     identities = {path: parse_identities(text(path)) for path in files if not path.startswith("/etc/manor/")}

@@ -10,6 +10,7 @@ from typing import Any
 import yaml
 
 from manor.config.dialect import LITHOS
+from manor.config.files import decode_text
 from manor.config.loader import load
 from manor.lithos.process_config import SandboxConfig
 
@@ -22,7 +23,7 @@ def parse_sandbox(text: str, file: str) -> SandboxConfig:
 def with_options(text: str, file: str, options: Mapping[str, Any]) -> str:
     """Return the text with these options set. Raises ConfigError if the result is not a valid sandbox."""
     for option, value in options.items():
-        text = re.sub(r"\A\ufeff?(# Applies to every role.*\n)?", "", text)
+        text = re.sub(r"\A# Applies to every role.*\n", "", decode_text(text.encode()))
         text = _with_option(text, option, value)
     parse_sandbox(text, file)
     return text

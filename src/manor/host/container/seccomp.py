@@ -6,7 +6,6 @@ libseccomp 2.5; OCI runtime specification 1.0.2, config-linux.md; profiles/secco
 
 from __future__ import annotations
 
-import codecs
 import ctypes
 import errno
 import functools
@@ -23,7 +22,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.config.files import read_at_most
+from manor.config.files import decode_text, read_at_most
 from manor.host.kernel.files import write_whole
 from manor.host.kernel.process import kernel_version
 
@@ -150,10 +149,12 @@ def _digest(content: bytes) -> str:
 
 def read_profile(path: Path) -> Profile:
     """Read a JSON profile in OCI or Docker format. Raises BadProfile."""
+    text = b""
     try:
-        text = read_at_most(path, _SIZE_MAX + 1).removeprefix(codecs.BOM_UTF8)
-        if len(text) > _SIZE_MAX:
+        content = read_at_most(path, _SIZE_MAX + 1)
+        if len(content) > _SIZE_MAX:
             raise ValueError("larger than 1 MiB")
+        text = decode_text(content, "strict").encode()
         return msgspec.json.decode(text, type=Profile)
     except OSError as error:
         raise BadProfile(f"{path}: {error.strerror}; name a JSON profile in OCI form") from error

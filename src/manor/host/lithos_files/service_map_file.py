@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import os
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from manor.config.files import decode_text
 from manor.model.network.service_map import ServiceMap
 
 SERVICE_MAP_BYTES_MAX: Final = 32 * 2**20
@@ -28,7 +28,7 @@ def read_service_map(path: Path) -> ServiceMap:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             if (size := os.fstat(file.fileno()).st_size) > SERVICE_MAP_BYTES_MAX:
                 raise ValueError(f"{path}: larger than the limit of {SERVICE_MAP_BYTES_MAX >> 20} MiB")
-            return msgspec.json.decode(file.read(size).removeprefix(codecs.BOM_UTF8), type=ServiceMap)
+            return msgspec.json.decode(decode_text(file.read(size), "strict"), type=ServiceMap)
     except FileNotFoundError:
         return ServiceMap(version=1)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

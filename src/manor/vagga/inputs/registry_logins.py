@@ -11,6 +11,8 @@ from typing import Final
 
 import msgspec
 
+from manor.config.files import decode_text
+
 DOCKER_HUB: Final = "docker.io"
 HUB_SERVER: Final = "https://index.docker.io/v1/"  # the name under which Docker stores that login
 HELPER_WITHIN_S: Final = 60.0  # a keyring may ask for its password
@@ -74,7 +76,7 @@ def _auth_files() -> Iterator[_AuthFile]:
     ]
     for path in filter(None, paths):
         try:
-            yield msgspec.json.decode(Path(path).read_bytes().removeprefix(b"\xef\xbb\xbf"), type=_AuthFile)
+            yield msgspec.json.decode(decode_text(Path(path).read_bytes()), type=_AuthFile)
         except (OSError, msgspec.MsgspecError):  # public images need no login
             continue
 

@@ -19,7 +19,7 @@ def decode_environ_file(content: bytes, file: str) -> str:
 def parse_environ_file(text: str, file: str) -> dict[str, str]:
     """Parse `[export] NAME=value` lines, skipping blank lines and comments. One pair of quotes is removed."""
     variables = {}
-    for number, raw in enumerate(re.split(r"\r\n|\r|\n", text.removeprefix("\ufeff")), start=1):
+    for number, raw in enumerate(re.split(r"\r\n|\r|\n", text), start=1):
         line = re.sub(r"^export\s+(?=[^\s=])", "", raw.strip())
         if not line or line.startswith("#"):
             continue

@@ -18,6 +18,7 @@ from josepy.jwk import JWK
 
 from manor import VERSION
 from manor.config.errors import ManorError
+from manor.config.files import decode_text
 from manor.config.program_errors import last_errors
 from manor.verwalter.certificates.pem import generate_key, parse_certificate
 from manor.verwalter.certificates.policy import MINUTE, uses_dns
@@ -101,7 +102,7 @@ class AcmeSession:
         """Look up the account by its key. If the CA has none, or has lost it, this creates it."""
         settings, binding = self._settings, None
         if settings.eab_key_id is not None and settings.eab_key_file is not None:
-            secret = Path(settings.eab_key_file).read_text(encoding="utf-8-sig").strip()
+            secret = decode_text(Path(settings.eab_key_file).read_bytes()).strip()
             binding = messages.ExternalAccountBinding.from_data(
                 self._key.public_key(), settings.eab_key_id, secret, self._client.directory
             )

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import yaml
 
+from manor.config.files import decode_text
 from manor.deploy.compose.access_labels import all_labels
 from manor.deploy.compose.parser.model import Data, Project
 from manor.deploy.compose.spec import ServiceSpec
@@ -136,7 +137,7 @@ def _check_file_provider(path: PurePosixPath, spec: ServiceSpec) -> None:
 
 
 def _read(file: Path, target: PurePosixPath) -> dict[str, str]:
-    text = file.read_text(encoding="utf-8-sig")
+    text = decode_text(file.read_bytes(), "strict")
     if "clientauth" in text.lower():
         raise Untranslatable(f"{file.name} asks for client certificates")
     return dict(_flatten(tomllib.loads(text) if target.suffix == ".toml" else yaml.safe_load(text), ""))
