@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from manor.cantal.cli_client import format_series, table
+from manor.cantal.cli_client import format_series
+from manor.config.display import format_table
 from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.http.trust.tokens import make_token
 from tests.cantal.agent_runner import DEADLINE_S, WITH_CONTAINERS, Agent, introduce, own_network_namespace, running
@@ -37,7 +38,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Agent]]:
 def test_no_name_can_write_to_the_terminal() -> None:
     """Every program of every node may call itself as it likes."""
     name = "\x1b]0;owned\x07"
-    assert table(["NAME"], [[name]]) == "NAME\n\\x1b]0;owned\\x07"
+    assert format_table(["NAME"], [[name]]) == "NAME\n\\x1b]0;owned\\x07"
     assert format_series({"__name__": "x", "command": name}) == 'x{command="\\x1b]0;owned\\x07"}'
 
 

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from manor import cli
-from manor.cli.listing import fit_rows
 from manor.cli.runner import Command
+from manor.config.display import format_table
 from manor.config.errors import ManorError
 from manor.deploy.client import changes
 from manor.http.client import NoConnection
@@ -112,14 +112,14 @@ def test_a_failure_says_what_has_changed_and_what_has_not(made, error, message, 
 def test_a_narrow_terminal_moves_cells_below_their_row_and_cuts_nothing():
     header = ("SERVICE", "PUBLISHED", "NOTE")
     rows = [("db", "-", "ok"), ("web", "shop.example.com", "stopped by ann, which overrides the file")]
-    assert list(fit_rows(header, rows, 36)) == [
+    assert format_table(header, rows, 36).splitlines() == [
         "SERVICE  PUBLISHED         NOTE",
         "db       -                 ok",
         "web      shop.example.com",
         "    note: stopped by ann, which",
         "      overrides the file",
     ]
-    assert list(fit_rows(header, rows, 12))[:4] == ["SERVICE", "db", "    note: ok", "web"]
+    assert format_table(header, rows, 12).splitlines()[:4] == ["SERVICE", "db", "    note: ok", "web"]
 
 
 @pytest.mark.parametrize("command", ["exec", "run"])

@@ -167,9 +167,9 @@ CASES = [  # "kind severity role node", part of the message, cause
     ("layer_in_memory warning - n2", "site/web.0 keeps", lambda w: w.reports["n2"].update(layers=LAYERS)),
     ("memory_low warning - n2", "93% used", lambda w: w.measure("memory", 0.93)),
     ("cpu_high warning - n2", "99% used", lambda w: w.measure("cpu", 0.99)),
-    ("clock_skew warning - n2", "n2 is 12 s off", lambda w: w.offsets.update(n2=-12_000)),
-    ("clock_skew warning - n1", "n1 is 12 s off", lambda w: w.offsets.update(n2=12_000, n3=12_000)),
-    ("clock_skew critical - n2", "60 minutes off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
+    ("clock_skew warning - n2", "n2 is 12 seconds off", lambda w: w.offsets.update(n2=-12_000)),
+    ("clock_skew warning - n1", "n1 is 12 seconds off", lambda w: w.offsets.update(n2=12_000, n3=12_000)),
+    ("clock_skew critical - n2", "an hour off", lambda w: w.measure("clock", NOW / 1000 + 3600)),
     ("node_drained warning - n2", "over a day",
      lambda w: w.state.update(_cluster={"modes": {"n2": {"mode": "drain", "ts": OLD}}})),
     ("network_broken critical - n2", "fails on n2: lost", lambda w: w.lose_packets()),
@@ -231,7 +231,7 @@ def test_a_full_disk_names_the_largest_writable_layers_on_it():
     }
     world.look()
     (problem,) = world.problems
-    assert problem.message.endswith("outside volumes, shop/stopped.0 has 5,120.0 MiB, shop/web.1 has 300.0 MiB")
+    assert problem.message.endswith("outside volumes, shop/stopped.0 has 5.0 GiB, shop/web.1 has 300.0 MiB")
     assert "`manor scale stopped=0 -p shop`" in problem.remedy
 
 

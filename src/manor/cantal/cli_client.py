@@ -107,15 +107,6 @@ class Agent:
 # -- output formatting -------------------------------------------------------------------------------------------------
 
 
-def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format rows as aligned columns."""
-    lines = [list(map(visible, line)) for line in (head, *rows)]
-    widths = [max(len(line[i]) for line in lines) for i in range(len(head))]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
-
-
 def format_series(labels: Mapping[str, str]) -> str:
     """`up{instance="alpha",job="node"}`"""
     pairs = ",".join(f'{name}="{visible(text)}"' for name, text in labels.items() if name != "__name__")

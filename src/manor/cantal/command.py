@@ -21,8 +21,8 @@ from manor.cantal.cli_client import (
     decode_response,
     format_series,
     sparkline,
-    table,
 )
+from manor.config.display import format_table
 from manor.config.errors import ManorError
 from manor.config.ports import CANTAL_PORT
 from manor.config.units import format_duration, parse_duration
@@ -132,7 +132,7 @@ def query(options: argparse.Namespace, agent: Agent) -> int:
     elif found:
         names = list(dict.fromkeys(name for one in found for name in one["metric"]))
         rows = [[*(one["metric"].get(name, "") for name in names), one["value"][1]] for one in found]
-        print(table([*(name.strip("_").upper() for name in names), "VALUE"], rows))
+        print(format_table([*(name.strip("_").upper() for name in names), "VALUE"], rows))
     return 0
 
 
@@ -153,7 +153,7 @@ def _query_range(options: argparse.Namespace, agent: Agent) -> int:
                 *(f"{v:.6g}" for v in (min(values), max(values), values[-1])),
             ]
         )
-    print(table(["SERIES", "", "MIN", "MAX", "NOW"], rows))
+    print(format_table(["SERIES", "", "MIN", "MAX", "NOW"], rows))
     return 0
 
 
@@ -173,7 +173,7 @@ def series(options: argparse.Namespace, agent: Agent) -> int:
         **{name: (m[0]["type"], m[0]["help"]) for name, m in data.items()},
     }
     rows = [[name, type_, counts.get(name, ""), text] for name, (type_, text) in sorted(families.items())]
-    print(table(["METRIC", "TYPE", "SERIES", "HELP"], rows))
+    print(format_table(["METRIC", "TYPE", "SERIES", "HELP"], rows))
     return 0
 
 
@@ -194,7 +194,7 @@ def alerts(options: argparse.Namespace, agent: Agent) -> int:
         outcome = decode_response(document, _AlertTest)
         if not agent.has_shown(document):
             results = [[delivery.receiver, delivery.error or "sent"] for delivery in outcome.receivers]
-            print(table(["RECEIVER", "RESULT"], results))
+            print(format_table(["RECEIVER", "RESULT"], results))
         return 0 if outcome.ok else 1
     data = agent.prometheus("alerts", [])
     if data is None:
@@ -207,7 +207,7 @@ def alerts(options: argparse.Namespace, agent: Agent) -> int:
         )
         known = [labels.pop(name, "-") for name in ("alertname", "severity", "instance")]
         rows.append([alert["state"], *known, age, alert["annotations"].get("summary") or format_series(labels)])
-    print(table(["STATE", "ALERT", "SEVERITY", "NODE", "AGE", "SUMMARY"], sorted(rows)) if rows else "no alerts")
+    print(format_table(["STATE", "ALERT", "SEVERITY", "NODE", "AGE", "SUMMARY"], sorted(rows)) if rows else "no alerts")
     return 0
 
 
@@ -236,7 +236,7 @@ def peers(options: argparse.Namespace, agent: Agent) -> int:
         ]
         for peer in sorted(listing.peers, key=lambda peer: peer.name)
     ]
-    print(table(["NAME", "ADDRESS", "STATE", "LAST HEARD", "ROUND-TRIP", "UNREACHABLE FROM"], rows))
+    print(format_table(["NAME", "ADDRESS", "STATE", "LAST HEARD", "ROUND-TRIP", "UNREACHABLE FROM"], rows))
     return 0
 
 

@@ -24,7 +24,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from manor.cantal.cli_client import Agent, decode_response, sparkline, table
+from manor.cantal.cli_client import Agent, decode_response, sparkline
+from manor.config.display import format_size, format_table
 
 EVERY_S: Final = 2.0
 FIRST_LOOK_S: Final = 1.0
@@ -162,7 +163,7 @@ def _name(labels: Mapping[str, str]) -> str:
 
 def _text(rows: list[tuple[Key, Row]], history: Mapping[Key, deque[float]]) -> str:
     def size(value: float | None) -> str:
-        return "" if value is None else _size(value)
+        return "" if value is None else format_size(value)
 
     columns = {
         "NODE": [row.node for _, row in rows],
@@ -175,16 +176,7 @@ def _text(rows: list[tuple[Key, Row]], history: Mapping[Key, deque[float]]) -> s
         "RESTARTS": [f"{row.numbers['restarts']:.0f}" if "restarts" in row.numbers else "" for _, row in rows],
     }
     known = {name: cells for name, cells in columns.items() if any(cells) or not rows}
-    return table(list(known), list(zip(*known.values(), strict=True)))
-
-
-def _size(value: float) -> str:
-    """`12.3 MiB`."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if abs(value) < 1024:
-            return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
+    return format_table(list(known), list(zip(*known.values(), strict=True)))
 
 
 def _asked() -> str:

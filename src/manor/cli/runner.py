@@ -109,13 +109,12 @@ class Context:
 
     def print_listing(self, document: object, header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         """Print `document` with `--json`, and otherwise a table."""
-        from manor.cli.listing import print_rows
-        from manor.deploy.client.tables import print_json
+        from manor.deploy.client.tables import print_json, print_table
 
         if self.options.json:
             print_json(document)
         else:
-            print_rows(header, rows)
+            print_table(header, rows)
 
     def note(self, text: str) -> None:
         """Print a line that is no result, such as what the command waits for."""

@@ -12,9 +12,8 @@ def usual_offset_ms(offsets_ms: Collection[int]) -> int:
 
 
 def describe_span(span_ms: float) -> str:
-    """Format the size of a clock's error: `75 s`, `2 hours`, `30 days`."""
-    seconds = abs(span_ms) / 1000
-    for unit, length in (("days", 86_400), ("hours", 3_600), ("minutes", 60)):
-        if round(seconds / length, 1) >= 2:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds:.0f} s"
+    """Format the size of a clock's error: `12 seconds`, `2 hours`, `30 days`."""
+    # Daemons import this module, but seldom find a wrong clock.
+    from humanize import naturaldelta
+
+    return naturaldelta(round(abs(span_ms) / 1000), months=False)

@@ -27,7 +27,7 @@ def test_a_service_survives_its_node_with_every_acknowledged_write(tmp_path):
         bed.enable()
         with bed.traffic.running():
             bed.check()
-            assert "ledger/files is replicated (256 MiB)" in bed.deploy()
+            assert "ledger/files is replicated (256.0 MiB)" in bed.deploy()
             bed.wait_until_healthy()
             bed.check()
             first = bed.holder()

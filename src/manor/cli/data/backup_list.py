@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from manor.cli.confirmation import confirm
 from manor.cli.data.backup_spans import describe_spans, span_document
 from manor.cli.runner import Context
+from manor.config.display import format_size
 from manor.config.errors import ManorError
 from manor.data.backup import history
 from manor.data.backup.choice.facts import is_selected
@@ -29,7 +30,6 @@ from manor.http.agent_clock import cluster_time
 from manor.model.backup_status import VolumeBackupStatus
 from manor.model.volumes.node_copies import shared_name
 from manor.model.volumes.pin import VolumePin
-from manor.model.volumes.space import format_size
 
 _HEADER = ("VOLUME", "TIME", "METHOD", "SNAPSHOT", "CLUSTER", "SIZE", "PLACE", "DRILL", "NOTE")
 

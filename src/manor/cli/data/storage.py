@@ -9,15 +9,15 @@ import msgspec
 
 from manor.cli.confirmation import confirm
 from manor.cli.data import storage_enable
-from manor.cli.listing import print_rows
 from manor.cli.runner import FAILED, Command, Context, Parser
+from manor.config.display import format_size
 from manor.config.errors import ManorError
 from manor.data.volume_operations.access import VolumeAccess
 from manor.deploy.client import changes
 from manor.deploy.client.conditions.nodes import reports_arrived
 from manor.deploy.client.connection import Connection
 from manor.deploy.client.snapshot import ClusterSnapshot
-from manor.deploy.client.tables import print_json
+from manor.deploy.client.tables import print_json, print_table
 from manor.deploy.deployment.execute.replicated_volumes import (
     fetch_storage,
     wait_for_attachment_error,
@@ -29,7 +29,7 @@ from manor.host.ceph.protocol import Request
 from manor.http.client import Client
 from manor.model.cluster_actions import AbandonReplicatedVolume
 from manor.model.views.storage import ReplicatedVolume, StorageOverview
-from manor.model.volumes.replication import PoolHealth, format_capacity
+from manor.model.volumes.replication import PoolHealth
 
 _NOT_ENABLED: Final = "replicated storage is not enabled; see `manor storage enable --help`"
 
@@ -61,16 +61,16 @@ def _print_status(storage: StorageOverview) -> None:
     place = f"Ceph on {', '.join(storage.servers)}" if storage.servers else "Ceph"
     print(f"{place}: {_condition(pool) if storage.enabled else 'not enabled'}")
     if pool is not None and not pool.error:
-        print(f"{format_capacity(pool.unallocated)} of {format_capacity(pool.capacity)} left for volumes")
+        print(f"{format_size(pool.unallocated)} of {format_size(pool.capacity)} left for volumes")
         for node, cause in storage.unreachable.items():
             print(f"{node} cannot attach volumes: {cause}")
     if storage.volumes:
         print()
-        print_rows(("VOLUME", "NODE", "SIZE", "USED", "STATE"), [_row(volume) for volume in storage.volumes])
+        print_table(("VOLUME", "NODE", "SIZE", "USED", "STATE"), [_row(volume) for volume in storage.volumes])
     if storage.unused_images:
         print()
-        rows = [(name, format_capacity(size)) for name, size in storage.unused_images.items()]
-        print_rows(("UNUSED IMAGE", "SIZE"), rows)
+        rows = [(name, format_size(size)) for name, size in storage.unused_images.items()]
+        print_table(("UNUSED IMAGE", "SIZE"), rows)
 
 
 def _condition(pool: PoolHealth | None) -> str:
@@ -92,7 +92,7 @@ def _row(volume: ReplicatedVolume) -> tuple[str, ...]:
         cause = volume.error or (volume.waits_for and f"it waits for {volume.waits_for}")
         state = f"{volume.pending}: {cause}" if cause else volume.pending
         used = "-"
-    return volume.name, volume.node, format_capacity(volume.size) if volume.size else "-", used, state
+    return volume.name, volume.node, format_size(volume.size) if volume.size else "-", used, state
 
 
 def _remove(context: Context) -> None:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from manor.cli.confirmation import confirm
 from manor.cli.runner import Context, Parser
+from manor.config.display import format_size
 from manor.config.errors import ManorError
 from manor.config.files import decode_text
 from manor.config.findings import warn
@@ -30,7 +31,6 @@ from manor.host.ceph.config import MONITOR_PORT, Disk, StorageConfig, is_aes_key
 from manor.host.ceph.health import usable_bytes
 from manor.host.ceph.protocol import NodeFacts, Request
 from manor.images.progress import end_rows
-from manor.model.volumes.replication import format_capacity
 
 _REPORTED_WITHIN_S: Final = 120.0
 _REFUSAL: Final = "nothing was changed; accept this plan with --yes"
@@ -158,10 +158,8 @@ def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
     def measure(node: str) -> int:
         size = nodes.call(node, Request(operation="measure-disk", disk=config.servers[node].disk)).size
         if size < DISK_MIN or usable_bytes(size) < allocated:
-            needed = (
-                f"hold {format_capacity(allocated)} of images" if allocated else f"have {format_capacity(DISK_MIN)}"
-            )
-            raise ManorError(f"{node}: a disk of {format_capacity(size)} is too small; it must {needed}")
+            needed = f"hold {format_size(allocated)} of images" if allocated else f"have {format_size(DISK_MIN)}"
+            raise ManorError(f"{node}: a disk of {format_size(size)} is too small; it must {needed}")
         return size
 
     sizes = in_parallel(measure, plan.fresh)
@@ -170,8 +168,8 @@ def _review(context: Context, nodes: StorageNodes, plan: StoragePlan) -> None:
         say(f"{plan.given_up}: its copy is given up; the other two have every write")
     for node, size in zip(plan.fresh, sizes, strict=True):
         disk = storage_plan.describe_disk(config.servers[node].disk)
-        memory = format_capacity(config.daemon_memory)
-        say(f"{node}: Ceph takes {disk} and {memory} of memory, for {format_capacity(usable_bytes(size))} of volumes")
+        memory = format_size(config.daemon_memory)
+        say(f"{node}: Ceph takes {disk} and {memory} of memory, for {format_size(usable_bytes(size))} of volumes")
     clients = [name for name, node in facts.items() if node.config is None and name not in config.servers]
     if clients:
         say(f"{', '.join(clients)}: Ceph's client is installed")
@@ -251,4 +249,4 @@ def _report(context: Context, nodes: StorageNodes) -> None:
     end_rows(context.display)
     for node in sorted(nodes.addresses.keys() - nodes.remotes.keys()):
         context.warn(f"{node} is unreachable; run `manor storage enable` when it is back")
-    context.display.say(f"replicated storage is ready, with room for {format_capacity(capacity)} of volumes")
+    context.display.say(f"replicated storage is ready, with room for {format_size(capacity)} of volumes")

@@ -14,8 +14,9 @@ import msgspec
 from manor.cli.confirmation import confirm, report_hazards
 from manor.cli.data.fencing import confirm_and_fence
 from manor.cli.data.removal_options import add_last_backup_option
-from manor.cli.listing import print_rows, warn_of_unknown
+from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
+from manor.config.display import format_size
 from manor.config.errors import ManorError, NotFound
 from manor.config.findings import report_findings, warn
 from manor.data.volume_operations.access import VolumeAccess
@@ -46,14 +47,13 @@ from manor.data.volume_operations.save import SaveRequest, save_volume
 from manor.data.volume_operations.submission import describe, has_succeeded
 from manor.data.volume_operations.verify import verify_operation, verify_volume
 from manor.deploy.client import changes
-from manor.deploy.client.tables import ago
+from manor.deploy.client.tables import ago, print_table
 from manor.host.kernel.threads import preload_msgspec_types
 from manor.host.volumes.attached import default_local_path
 from manor.model.cluster_actions import PromoteVolume
 from manor.model.views.migrations import migration_hazards, migration_warnings
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.model.volumes.operation import Operation, Phase
-from manor.model.volumes.space import format_size
 
 
 class Volumes:
@@ -79,7 +79,7 @@ class Volumes:
             rows = [
                 self._row(volume) for volume in map(self._without_node_copies, volumes) if volume.node or volume.copies
             ]
-            print_rows(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), rows)
+            print_table(("VOLUME", "NODE", "SIZE", "USED BY", "LAST BACKUP"), rows)
         warn_of_unknown("the copies", self._inventory.unreported, self._access.warn)
         for operation in last_operations(self._access).values():
             is_selected = any(project in (None, key.partition("/")[0]) for key in operation.volumes)

@@ -15,11 +15,11 @@ from typing import Any, Final
 import msgspec
 
 from manor.cli.runner import Command, Context, Parser
+from manor.config.display import format_table
 from manor.config.errors import ManorError, visible
 from manor.deploy.client.clocks import compare_with_this_computer
 from manor.deploy.client.conditions.rollout_status import describe_step
 from manor.deploy.client.problems import fetch_problems, format_remedy, group_problems
-from manor.deploy.client.tables import plain
 from manor.deploy.client.usage import fetch_usage
 from manor.deploy.client.wait import QUICK_S, announce_if_slow, awaited_response, queried_node, retry
 from manor.deploy.provision.clusters import Cluster, Host
@@ -156,7 +156,7 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
             "-" if load is None else f"{load:.1f}",
             "-" if memory is None else f"{memory:.0%}", str(node.instances) if is_counted else "-",
         ))  # fmt: skip
-    yield from plain(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
+    yield from format_table(("NODE", "STATE", "LOAD", "MEMORY", "INSTANCES"), rows).splitlines()
     pending = sorted(name for name, node in nodes.items() if node.reboot_pending)
     option = f" --cluster {cluster_option}" if cluster_option else ""
     if pending:
@@ -171,9 +171,10 @@ def describe(found: Mapping[str, Any], cluster_option: str | None = None) -> Ite
         text = "" if role.update is None else _describe_update(role.update)
         if role.maintenance_services:
             text = "; ".join(filter(None, [text, f"in maintenance: {', '.join(role.maintenance_services)}"]))
-        rows.append((name, role.version or "-", f"{'?' if from_follower else role.ready}/{role.wanted}", text))
+        ready = f"{'?' if from_follower else role.ready}/{role.wanted}"
+        rows.append((name, role.version or "-", ready, " ".join(text.split())))
     is_native = bool(roles) and all(role.declared_by != "release" for role in roles.values())  # all in roles.yaml
-    yield from plain(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
+    yield from format_table(("ROLE" if is_native else "PROJECT", "VERSION", "READY", "UPDATE"), rows).splitlines()
 
 
 def _describe_update(update: Update) -> str:

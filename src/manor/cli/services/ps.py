@@ -9,6 +9,7 @@ from msgspec import UNSET
 from manor.cli.develop.local import add_local_option, local_run, print_services, services_of_run
 from manor.cli.listing import warn_of_unknown
 from manor.cli.runner import Command, Context, Parser
+from manor.config.display import format_size
 from manor.deploy.client.conditions.reports import dead_nodes_with, silent_nodes
 from manor.deploy.client.snapshot import ClusterView
 from manor.deploy.client.tables import ago, span_ms
@@ -20,7 +21,6 @@ from manor.model.names import name_instance, name_nodes
 from manor.model.responses import InstanceInfo, JobInfo, Kind, Problems, RoleInfo
 from manor.model.views.runs import RunInfo
 from manor.model.views.services import ServiceState, ServiceStatus
-from manor.model.volumes.space import format_size
 
 _DOCKER_STATES: Final = {"exited": ["stopped", "completed"], "restarting": ["failing"]}
 _SHOWN_PROBLEMS: Final = (Kind.REQUESTS_FAILING, Kind.RELEASE_WORSE, Kind.UPDATE_STUCK)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from manor.config.display import format_size
 from manor.data.backup.choice.facts import ClusterFacts, RestoreStep
 from manor.data.backup.history import format_moment, format_time, short_id
 from manor.data.backup.model import STORED
 from manor.deploy.client.tables import span_ms
-from manor.model.volumes.space import Space, format_size
+from manor.model.volumes.space import Space
 
 
 def describe_step(step: RestoreStep, facts: ClusterFacts, space: Space | None) -> str:

@@ -14,6 +14,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from manor.config.display import format_size
 from manor.data.storage.file_system_check import ImageDamaged
 from manor.host.ceph.programs import StorageError
 from manor.host.kernel.file_systems import sync_file_system
@@ -21,7 +22,6 @@ from manor.host.kernel.files import remove_tree, write_whole
 from manor.host.volumes.disk.volume import Volume, rename_durably
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.model.volumes.damage import Damage
-from manor.model.volumes.replication import format_capacity
 from manor.model.volumes.space import Space, require_space
 
 
@@ -96,7 +96,7 @@ class Conversion:
             return
         size = self.local.size()
         if size > shutil.disk_usage(self.root).total * 0.9:
-            raise StorageError(f"its {format_capacity(size)} of data do not fit; set a larger `size` in its `x-manor`")
+            raise StorageError(f"its {format_size(size)} of data do not fit; set a larger `size` in its `x-manor`")
         self._fill_image(self.local, final=False)
 
     def switch_in(self, *, has_existed: bool) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
+from manor.config.display import format_size
 from manor.config.findings import Finding, Severity
 from manor.data.volume_operations.evidence import Contact, Evidence
 from manor.deploy.client.tables import span_ms
@@ -17,7 +18,6 @@ from manor.host.volumes.stale_writes import CLOCK_SKEW_MS
 from manor.model.names import name_instance, name_nodes
 from manor.model.views.volumes import VolumeInfo
 from manor.model.volumes.policy.copies import left_at
-from manor.model.volumes.space import format_size
 
 
 def _describe_copy(evidence: Evidence, key: str) -> str:

@@ -1,24 +1,23 @@
-"""Output: tables, drawn by rich on a terminal and as aligned columns in a pipe, and JSON."""
+"""Output: tables, their cells, and JSON."""
 
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from collections.abc import Sequence
 from typing import Any
 
 import msgspec
 
-from manor.config.errors import visible
+from manor.config.display import format_table
 from manor.http.agent_clock import cluster_time
 
 
-def print_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    rows = [[visible(" ".join(cell.split())) for cell in row] for row in rows]  # cells may quote a program
-    if sys.stdout.isatty():
-        _print_drawn(head, rows)
-    else:
-        print(plain(head, rows))
+def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+    """Print a table. In a pipe, each row is one line. On a terminal, it is fitted to the width."""
+    width = shutil.get_terminal_size().columns if sys.stdout.isatty() else sys.maxsize
+    print(format_table(header, [[" ".join(cell.split()) for cell in row] for row in rows], width))
 
 
 def print_pairs(pairs: Sequence[tuple[str, str]]) -> None:
@@ -26,28 +25,6 @@ def print_pairs(pairs: Sequence[tuple[str, str]]) -> None:
     width = max(len(name) for name, _ in pairs)
     for name, value in pairs:
         print(f"{name.ljust(width)}  {value}".rstrip())
-
-
-def plain(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Format rows as aligned columns."""
-    lines = [[" ".join(cell.split()) for cell in line] for line in (head, *rows)]
-    widths = [max(len(line[column]) for line in lines) for column in range(len(head))]
-    return "\n".join(
-        "  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip() for line in lines
-    )
-
-
-def _print_drawn(head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    from rich.box import SIMPLE  # slow to import, and a pipe does not need it
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(box=SIMPLE, pad_edge=False)
-    for name in head:
-        table.add_column(name)
-    for row in rows:
-        table.add_row(*row)
-    Console(markup=False, emoji=False).print(table)
 
 
 def ago(moment_ms: float | None) -> str:

@@ -14,10 +14,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from manor.config.display import format_size
 from manor.deploy.provision.errors import SetupFailed
 from manor.host.ceph.config import MONITOR_PORT, Disk, Server, StorageConfig, new_key
 from manor.host.ceph.protocol import NodeFacts
-from manor.model.volumes.replication import COPIES, PoolHealth, format_capacity
+from manor.model.volumes.replication import COPIES, PoolHealth
 
 DISK_MIN: Final = 2 << 30
 ROUND_TRIP_MAX_MS: Final = 10.0
@@ -194,7 +195,7 @@ def _require_same_disks(wishes: Wishes, servers: Mapping[str, Server]) -> None:
 
 
 def describe_disk(disk: Disk) -> str:
-    return disk.device or f"a file of {format_capacity(disk.file_size)}"
+    return disk.device or f"a file of {format_size(disk.file_size)}"
 
 
 def unmet_requirements(plan: StoragePlan, facts: Mapping[str, NodeFacts]) -> Iterator[str]:
@@ -203,7 +204,7 @@ def unmet_requirements(plan: StoragePlan, facts: Mapping[str, NodeFacts]) -> Ite
             yield f"{name}: its kernel has no `rbd` module; boot the distribution's standard kernel"
         if name not in plan.fresh:
             continue
-        memory = f"{name} has {format_capacity(node.memory)} of memory"
+        memory = f"{name} has {format_size(node.memory)} of memory"
         if node.memory < _MEMORY_MIN_SMALL:
             yield f"{memory}, and a storage node needs 4 GB even with --small-caches; use a larger machine"
         elif node.memory < _MEMORY_MIN and not plan.config.small_caches:

@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from manor.config.display import format_size
 from manor.host.ceph.config import DATA_DIRECTORY, Disk, read_config
 from manor.host.ceph.programs import StorageError, run
-from manor.model.volumes.replication import format_capacity
 
 OSD_DEVICE: Final = Path("/dev/manor-ceph-osd")  # a second node for the device, whose owner udev leaves alone
 _LABEL: Final = b"bluestore block device\n"  # the OSD's UUID follows
@@ -39,7 +39,7 @@ def _measure_file(size: int) -> int:
         free += (DATA_DIRECTORY / "osd/block").lstat().st_size  # which it would replace
     if size + _LEFT_FREE > free:
         raise StorageError(
-            f"{DATA_DIRECTORY.parent} has {format_capacity(free)} free, and {format_capacity(_LEFT_FREE)} must "
+            f"{DATA_DIRECTORY.parent} has {format_size(free)} free, and {format_size(_LEFT_FREE)} must "
             "remain; choose a smaller --file"
         )
     return size

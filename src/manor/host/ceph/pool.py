@@ -12,10 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
+from manor.config.display import format_size
 from manor.host.ceph.config import CEPH_CONF, YEAR_S, StorageConfig, read_config
 from manor.host.ceph.health import Observation, OsdMap, judge_pool
 from manor.host.ceph.programs import StorageError, run
-from manor.model.volumes.replication import PoolHealth, format_capacity, volume_of
+from manor.model.volumes.replication import PoolHealth, volume_of
 
 # Without `exclusive`, two nodes pass the lock back and forth, and both write. Without `noshare`, fencing one image
 # would cut off the node's others.
@@ -87,7 +88,7 @@ class Pool:
             raise StorageError(health.error)
         if lacking := self._call("allocate", name=image, size=size, capacity=health.capacity):
             raise StorageError(
-                f"the pool lacks {format_capacity(lacking)} for a volume of {format_capacity(size)}; "
+                f"the pool lacks {format_size(lacking)} for a volume of {format_size(size)}; "
                 "choose a smaller `size`, or see `manor storage status` for unused images"
             )
 

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from manor.config.display import format_table
 from manor.lithos.commands.options import parser, run_reporting_errors
 from manor.lithos.commands.process_list import list_processes
 from manor.lithos.commands.scan import TICKS_PER_S, RunningInstance, Tree, Usage, scan
@@ -206,8 +207,7 @@ def table(trees: Iterable[Tree], earlier: Mapping[int, int], passed_s: float) ->
         instance.init_pid: sum(head.user_time + head.system_time for head in instance.heads) for instance in instances
     }
     unit, factor = _common_unit(instances)
-    width = max([4, *(len(str(instance.name)) for instance in instances)])
-    lines = [f"{'PID':>8} {'NAME':<{width}} {'CPU':>6} {'THR':>5} {'PRC':>5} {'MEM(' + unit + ')':>10}"]
+    rows = []
     for instance in instances:
         used = ticks[instance.init_pid] - earlier.get(instance.init_pid, ticks[instance.init_pid])
         cpu = 100 * used / TICKS_PER_S / passed_s if passed_s > 0 else 0.0
@@ -217,8 +217,8 @@ def table(trees: Iterable[Tree], earlier: Mapping[int, int], passed_s: float) ->
             sum(head.processes for head in instance.heads),
         )
         memory = sum(head.mem_rss + head.mem_swap for head in instance.heads) / factor
-        lines.append(f"{pid:>8} {instance.name!s:<{width}} {cpu:>6.1f} {threads:>5} {processes:>5} {memory:>10.1f}")
-    return lines, ticks
+        rows.append((str(pid), str(instance.name), f"{cpu:.1f}", str(threads), str(processes), f"{memory:.1f}"))
+    return format_table(("PID", "NAME", "CPU", "THR", "PRC", f"MEM({unit})"), rows).splitlines(), ticks
 
 
 def _common_unit(instances: Iterable[RunningInstance]) -> tuple[str, int]:

@@ -9,13 +9,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from manor.config.display import format_size
 from manor.model.health.snapshot import HealthSnapshot
 from manor.model.health.usage import Reading
 from manor.model.limits import SCHEDULE_AWAITED_S
 from manor.model.names import name_instance, name_nodes, service_of_instance
 from manor.model.responses import Kind, Problem
 from manor.model.views.held_services import has_startable_data, may_start
-from manor.model.volumes.space import format_size
 
 USAGE_WARNING: Final = 0.90
 USAGE_CRITICAL: Final = 0.97

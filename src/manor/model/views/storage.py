@@ -6,10 +6,11 @@ from collections.abc import Mapping
 
 import msgspec
 
+from manor.config.display import format_size
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import DeclaredVolume, Schedule
 from manor.model.volumes.pin import VolumePin
-from manor.model.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport, format_capacity
+from manor.model.volumes.replication import HeldVolume, PoolHealth, Stage, StorageReport
 
 
 class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
@@ -109,7 +110,7 @@ def _describe(
     elif (growth := (wanted.size or 0) - current.size) > 0:
         pending = "waiting to grow"
         if not error and pool is not None and growth > pool.unallocated:
-            error = f"the pool has only {format_capacity(pool.unallocated)} left; choose a smaller `size`"
+            error = f"the pool has only {format_size(pool.unallocated)} left; choose a smaller `size`"
     return ReplicatedVolume(
         name=key,
         node=pin.host,

@@ -159,7 +159,3 @@ def volume_of(image: str) -> str | None:
 def describe_earlier_image(image: str) -> str:
     remedy = f"copy its data out if you need it, and run `manor storage remove {image}`"
     return f"the pool has an earlier volume of this name; {remedy}"
-
-
-def format_capacity(size: int) -> str:
-    return f"{size / 2**30:,.1f} GiB" if size >= 1 << 30 else f"{size >> 20} MiB"

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from manor.config.display import format_size
 from manor.config.errors import ManorError
 
 _RESERVE_MAX: Final = 1 << 30
@@ -47,10 +48,3 @@ def require_space_inside(key: str, space: Space) -> None:
             f"{key} needs {format_size(space.needed)} beside its present content, and has "
             f"{format_size(space.available)} available; deploy it with a larger `size` first"
         )
-
-
-def format_size(size: int | None) -> str:
-    """Format a number of bytes. Only what is empty is shown as 0.0."""
-    if size is None:
-        return "-"
-    return f"{max(size / 2**20, 0.1) if size else 0:,.1f} MiB"

@@ -65,7 +65,7 @@ def test_it_warns_when_nearly_full_and_grows_only_within_the_pool(bed):
     assert "ledger/files is at least" in bed.wait_for_problem("storage_full")["message"]
     assert "the pool has" in bed.deploy(SMALL | {"size": "2g"}, status=1)
     assert "cannot shrink" in bed.deploy(SMALL | {"size": "128m"}, status=1)
-    assert "is replicated (512 MiB)" in bed.deploy(SMALL | {"size": "512m"})
+    assert "is replicated (512.0 MiB)" in bed.deploy(SMALL | {"size": "512m"})
     total = bed.manor("exec", "app", "python", "-c", "import shutil; print(shutil.disk_usage('/data').total >> 20)")
     assert 400 < int(total) <= 512
     bed.manor("exec", "app", "rm", "/data/big")

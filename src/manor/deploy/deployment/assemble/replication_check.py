@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from manor.config.display import format_size
 from manor.deploy.client.conditions.storage import storage_of
 from manor.deploy.client.connection import Connection
 from manor.deploy.client.wait import Done
 from manor.model.rules.releases import declared_role
-from manor.model.volumes.replication import SIZE_DEFAULT, describe_earlier_image, format_capacity, volume_of
+from manor.model.volumes.replication import SIZE_DEFAULT, describe_earlier_image, volume_of
 
 
 def find_storage_problem(connection: Connection, role: str, declaration: Mapping[str, Any]) -> tuple[str, str] | None:
@@ -37,8 +38,8 @@ def find_storage_problem(connection: Connection, role: str, declaration: Mapping
         if size - current_size > pool.unallocated - needed:
             return (
                 name,
-                f"`{name}` needs {format_capacity(size - current_size)} more, and the pool has "
-                f"{format_capacity(pool.unallocated - needed)} left; set a smaller `size` in its `x-manor`",
+                f"`{name}` needs {format_size(size - current_size)} more, and the pool has "
+                f"{format_size(pool.unallocated - needed)} left; set a smaller `size` in its `x-manor`",
             )
         needed += size - current_size
     return None

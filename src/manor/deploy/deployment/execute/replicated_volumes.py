@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TypeVar
 
+from manor.config.display import format_size
 from manor.config.errors import ManorError
 from manor.config.findings import warning_line
 from manor.deploy.client.conditions.storage import VolumesArrived, attachment_failed, images_unlisted, storage_of
@@ -15,7 +16,7 @@ from manor.deploy.client.snapshot import ClusterSnapshot, ClusterView
 from manor.deploy.client.wait import Done, Outcome
 from manor.http.client import Client
 from manor.model.views.storage import ReplicatedVolume, StorageOverview, describe_storage
-from manor.model.volumes.replication import format_capacity, volume_of
+from manor.model.volumes.replication import volume_of
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ def wait_for_volumes(
 def describe_replication(view: ClusterView, keys: Collection[str], volumes: list[ReplicatedVolume]) -> Iterator[str]:
     """Yield the lines that end a change of the volumes in `keys`, of which `volumes` are replicated."""
     for volume in volumes:
-        yield f"{volume.name} is replicated ({format_capacity(volume.size)}), and in use on {volume.node}"
+        yield f"{volume.name} is replicated ({format_size(volume.size)}), and in use on {volume.node}"
         if volume.obstacle:
             yield warning_line(f"{volume.name} cannot fail over: {volume.obstacle}")
     for image in describe_storage(view.schedule, view.nodes).unused_images:
