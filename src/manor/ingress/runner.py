@@ -32,6 +32,7 @@ from typing import Final
 
 import msgspec
 
+from manor.config.polling import polls, wait_for
 from manor.host.kernel import pidfds
 from manor.host.kernel.files import locked_directory, write_whole
 from manor.host.kernel.sd_notify import notify
@@ -246,12 +247,12 @@ class Nginx:
         A new master inherits the listening sockets, and the old one exits when its connections have ended.
         """
         pidfds.send_signal(old, signal.SIGUSR2)
-        deadline = time.monotonic() + UPGRADE_WITHIN_S
-        while (new := self._read_pid() or pid) == pid:
-            if time.monotonic() > deadline:
-                print("the new nginx did not start, so the old one keeps serving; reload again later", file=sys.stderr)
-                return
-            time.sleep(0.01)
+        for _ in polls(UPGRADE_WITHIN_S, 0.01):
+            if (new := self._read_pid() or pid) != pid:
+                break
+        else:
+            print("the new nginx did not start, so the old one keeps serving; reload again later", file=sys.stderr)
+            return
         self._master = pidfds.open_pidfd(new)
         pidfds.send_signal(old, signal.SIGQUIT)
         os.close(old)
@@ -308,12 +309,10 @@ class Nginx:
 
         nginx does not tell whether a reload has worked.
         """
-        deadline = time.monotonic() + OPEN_WITHIN_S
-        while self._opening:
-            self._opening = _not_open(self._opening)
-            if not self._opening or self.has_exited or time.monotonic() > deadline:
+        for _ in polls(OPEN_WITHIN_S, 0.02):
+            self._opening = self._opening and _not_open(self._opening)
+            if not self._opening or self.has_exited:
                 break
-            time.sleep(0.02)
         ports = sorted({f"{listener.port}/{listener.protocol}" for listener in self._opening})
         return [IngressFault(f"nginx has not opened {port}; see `journalctl -u manor-ingress`", port) for port in ports]
 
@@ -353,12 +352,7 @@ class Nginx:
         old = _accepting_workers(pid)
         self._old_workers = set(old)
         pidfds.send_signal(master, signal.SIGHUP)
-        deadline = time.monotonic() + _RELOAD_WITHIN_S
-        while old & _accepting_workers(pid):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.02)
-        return bool(old)
+        return bool(old and wait_for(lambda: not old & _accepting_workers(pid), _RELOAD_WITHIN_S, 0.02))
 
     def _available_listeners(self, plan: IngressPlan, problems: list[IngressFault]) -> set[Listener]:
         available, self._half_taken = set(), set()

@@ -26,6 +26,7 @@ from manor.cantal.sources.readers import NO_COLUMNS, SLOW, SeriesWriter, Tick
 from manor.cantal.sources.sysfs import read_text
 from manor.cantal.store.series import Columns, labels_of
 from manor.config.files import decode_text
+from manor.config.polling import wait_for
 from manor.host.kernel.mounts import Mount, parse_mount
 
 Sample: TypeAlias = tuple[Labels, float]
@@ -90,9 +91,7 @@ class FileSystems:
                 self._asked[target] = time.monotonic()
                 threading.Thread(target=self._ask, args=(target,), name="statvfs", daemon=True).start()
         if first:
-            until = time.monotonic() + 0.1
-            while self._asked and time.monotonic() < until:
-                time.sleep(0.001)
+            wait_for(lambda: not self._asked, 0.1, 0.001)
         self._answers = {target: answer for target, answer in list(self._answers.items()) if target in mounts}
         self.by_device = {
             mount.device: (mount.source, usage)

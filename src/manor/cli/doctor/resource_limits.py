@@ -9,13 +9,13 @@ import contextlib
 import os
 import re
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity
+from manor.config.polling import polls
 from manor.host.kernel import cgroups
 
 CONTROLLERS: Final = ("cpu", "memory", "pids")
@@ -72,9 +72,7 @@ def _quota_throttles(layout: cgroups.Layout, path: str) -> bool:
         busy = cleanup.enter_context(subprocess.Popen(["sh", "-c", "while kill -0 $PPID; do :; done"]))
         cleanup.callback(busy.kill)
         cgroups.join(path, ["cpu"], busy.pid, at=layout)
-        deadline = time.monotonic() + THROTTLED_WITHIN_S
-        while time.monotonic() < deadline:
+        for _ in polls(THROTTLED_WITHIN_S, 0.05):
             if re.search(r"^nr_throttled [1-9]", (group / "cpu.stat").read_text(), re.MULTILINE):
                 return True
-            time.sleep(0.05)
     return False

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import shutil
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.polling import polls
 from manor.data.backup import drill_lock, history, isolated
 from manor.data.backup.content_check import require_found
 from manor.data.backup.continuous import moments
@@ -77,15 +77,15 @@ def run_drill(node: Node, key: str, *, is_abandoned: Callable[[], bool] = lambda
 
 
 def _await_result(node: Node, key: str, child: ForkedCall, within_s: float, is_abandoned: Callable[[], bool]) -> Drill:
-    deadline = time.monotonic() + within_s
-    while (output := child.output()) is None:
+    for _ in polls(within_s, isolated.POLL_S):
+        if (output := child.output()) is not None:
+            break
         if (request := drill_lock.find_request(node, key)) is not None:
             return _give_way(node, key, request.purpose)
         if is_abandoned():
             raise ManorError("the drill was interrupted")
-        if time.monotonic() > deadline:
-            return Drill(time=now_ms(), failed=True, text=f"it did not end within {within_s / 60:.0f} minutes")
-        time.sleep(isolated.POLL_S)
+    else:
+        return Drill(time=now_ms(), failed=True, text=f"it did not end within {within_s / 60:.0f} minutes")
     if not output:
         return Drill(time=now_ms(), failed=True, text="its process was killed, or has crashed")
     return msgspec.json.decode(output, type=Drill)

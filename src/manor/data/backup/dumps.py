@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import IO
 
+from manor.config.polling import polls
 from manor.data.backup import databases, inside, isolated
 from manor.data.backup.dump_coverage import files_beside, require_covered, require_tables
 from manor.data.backup.dump_files import read_head, require_complete
@@ -169,13 +169,11 @@ def _wait_until_serving(target: Target, container: Record, volume: Path) -> dict
 
     An image sets up a new database with a temporary server, which has no public port but may pass a health check.
     """
-    started_at = time.monotonic()
-    while (age_s := time.monotonic() - started_at) < isolated.HEALTHY_WITHIN_S:
+    for age_s in polls(isolated.HEALTHY_WITHIN_S, isolated.POLL_S):
         is_listening = any(not socket.is_loopback for socket in databases.listening_sockets(container))
         servers = find_servers(volume)
         is_main = all(container.main_pid in databases.processes(container, one) for one in servers.values())
         is_up = (is_listening or (is_main and age_s >= isolated.STAYS_UP_S)) and not databases.is_starting(container)
         if is_up and all(databases.takes_connections(target, container, server) for server in servers.values()):
             return servers
-        time.sleep(isolated.POLL_S)
     raise BackupFailed("method", f"the database takes no connections after {age_s:.0f} s")

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
+from manor.config.polling import wait_for
 from manor.config.program_errors import without_middle
 from manor.data.backup.model import Target
 from manor.host.container.launch import LaunchFailed
@@ -208,11 +209,8 @@ def _stop(instance: Instance, record: Record, pidfd: int) -> str | None:
     number = signal.Signals[f"SIG{instance.container.stop_signal}"]
     is_deaf = record.main_pid is not None and discards_signal(record.main_pid, number)
     signal.pidfd_send_signal(pidfd, signal.SIGKILL if is_deaf else number)
-    deadline = time.monotonic() + STOPS_WITHIN_S
-    while is_alive(record.init_pid, record.init_start_time):
-        if time.monotonic() > deadline:
-            return f"it does not stop within {STOPS_WITHIN_S:.0f} s"
-        time.sleep(POLL_S)
+    if not wait_for(lambda: not is_alive(record.init_pid, record.init_start_time), STOPS_WITHIN_S, POLL_S):
+        return f"it does not stop within {STOPS_WITHIN_S:.0f} s"
     return None
 
 

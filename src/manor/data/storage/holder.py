@@ -15,6 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
+from manor.config.polling import polls
 from manor.data.storage.attachment import Attachment
 from manor.data.storage.conversion import Conversion, discard_copy_out, end_first_start, is_new, require_live, unhide
 from manor.data.storage.file_system_check import ImageDamaged
@@ -243,12 +244,10 @@ class Holder:
 
     def _when_unused(self, action: Callable[[], None]) -> None:
         """Repeat an action that fails while containers use the volume, unless the leader wants something else now."""
-        deadline = time.monotonic() + _STOP_WITHIN_S
-        while time.monotonic() < deadline:
+        for _ in polls(_STOP_WITHIN_S, _POLL_S):
             try:
                 return action()
             except (ManorError, OSError):
                 if self.assignment is not None and self.assignment.generation != self._progress.generation:
                     raise
-                time.sleep(_POLL_S)
         return action()

@@ -20,6 +20,7 @@ from typing import Final, Literal
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.polling import polls
 from manor.config.program_errors import first_errors
 from manor.http.client import ClientError
 from manor.http.trust.keys import ClusterKeys
@@ -123,14 +124,12 @@ def _response_header(request: _Request) -> bytes:
 
 
 def _send_patiently(send: Callable[[bytes], bytes], message: bytes) -> bytes:
-    deadline = time.monotonic() + _UNREACHABLE_MAX_S
-    while True:
+    for _ in polls(_UNREACHABLE_MAX_S, 0.25):
         try:
             return send(message)
-        except ClientError:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(0.25)
+        except ClientError as error:
+            failure = error
+    raise failure
 
 
 class Sender:

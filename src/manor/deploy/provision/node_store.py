@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from manor.config.polling import polls
 from manor.config.ports import CANTAL_PORT, VERWALTER_PORT
 from manor.deploy.provision.errors import SetupFailed, TwoClusters
 from manor.deploy.provision.key_files import identities_file, public_key_of, sandbox_key_paths
@@ -57,11 +58,11 @@ def reload_agents(keys: Sequence[str]) -> None:
             _systemctl("reload", unit)  # systemd merges this into the start, which may have read the old files
         if _systemctl("reload", unit).returncode != 0:
             continue  # it is not running, and reads them when it starts
-        deadline = time.monotonic() + RELOADED_WITHIN_S
-        while any(_rejects(port, purpose, key) for key in keys):
-            if time.monotonic() > deadline:
-                raise SetupFailed(f"{unit} does not accept the keys in {CLUSTER_KEY}; see `journalctl -u {unit}`")
-            time.sleep(0.1)
+        for _ in polls(RELOADED_WITHIN_S, 0.1):
+            if not any(_rejects(port, purpose, key) for key in keys):
+                break
+        else:
+            raise SetupFailed(f"{unit} does not accept the keys in {CLUSTER_KEY}; see `journalctl -u {unit}`")
 
 
 def _systemctl(verb: str, unit: str) -> subprocess.CompletedProcess[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import time
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from manor.config.display import format_size
+from manor.config.polling import wait_for
 from manor.host.ceph.config import CEPH_CONF, YEAR_S, StorageConfig, read_config
 from manor.host.ceph.health import Observation, OsdMap, judge_pool
 from manor.host.ceph.programs import StorageError, run
@@ -97,11 +97,8 @@ class Pool:
         self._call("allocate", name=image, size=size, capacity=1 << 62)
 
     def remove(self, image: str) -> None:
-        deadline = time.monotonic() + _RELEASED_WITHIN_S
-        while not self._call("remove", within_s=3600, name=image):
-            if time.monotonic() > deadline:
-                raise StorageError(f"a node still has {image} mapped; later, run `manor storage remove {image}`")
-            time.sleep(1)
+        if not wait_for(lambda: self._call("remove", within_s=3600, name=image), _RELEASED_WITHIN_S, 1):
+            raise StorageError(f"a node still has {image} mapped; later, run `manor storage remove {image}`")
 
     def mapped(self) -> dict[str, Path]:
         """Return the device of each RBD image that is mapped on this node."""

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from manor.config.errors import ManorError
+from manor.config.polling import wait_for
 from manor.host.databases import files
 from manor.host.databases.capabilities import Dump, Engine, Memory, ReadCommand
 from manor.host.databases.files import KEPT_SUFFIX, Content, Entries, list_entries, open_files, read_start
@@ -213,8 +214,8 @@ def _save(pid: int, read_command: ReadCommand, only_changes: bool) -> None:
     """Have the server write its snapshot, which it replaces atomically. Raises ManorError."""
     deadline = time.monotonic() + SAVE_WITHIN_S
     try:
-        while open_log(pid) is None and time.monotonic() < deadline:  # until then it has no port, or refuses commands
-            time.sleep(0.1)
+        # Until it has opened its log, it has no port or refuses commands.
+        wait_for(lambda: open_log(pid) is not None, SAVE_WITHIN_S, 0.1)
         with _logged_in(pid, read_command) as server:
             _wait_for_save(server, deadline)  # one that is running lacks the latest writes
             if only_changes and "rdb_changes_since_last_save:0\r" in _call(server, "INFO", "persistence"):
@@ -282,10 +283,8 @@ def _reports_saving(server: socket.socket) -> bool:
 
 
 def _wait_for_save(server: socket.socket, deadline: float) -> None:
-    while _reports_saving(server):
-        if time.monotonic() > deadline:
-            raise ManorError(f"BGSAVE takes over {SAVE_WITHIN_S:.0f} s")
-        time.sleep(0.1)
+    if not wait_for(lambda: not _reports_saving(server), deadline - time.monotonic(), 0.1):
+        raise ManorError(f"BGSAVE takes over {SAVE_WITHIN_S:.0f} s")
 
 
 def _passwords(pid: int, read_command: ReadCommand) -> Iterator[str]:

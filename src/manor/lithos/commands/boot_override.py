@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from manor.config.polling import polls
 from manor.host.kernel.files import write_whole
 from manor.host.lithos_files.boot_override import BootOverride
 from manor.host.lithos_files.master_config import DEFAULT_MASTER_CONFIG, Places
@@ -39,9 +39,9 @@ def override_boot_hold(
     if not held:
         return Overridden(instances=[])
     write_whole(places.boot_override, msgspec.json.encode(override))
-    deadline = time.monotonic() + within_s
-    while not all(map(has_started, instances := _select(places, held))) and time.monotonic() < deadline:
-        time.sleep(_POLL_S)
+    for _ in polls(within_s, _POLL_S):
+        if all(map(has_started, instances := _select(places, held))):
+            break
     return Overridden(instances=instances)
 
 

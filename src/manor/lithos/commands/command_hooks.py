@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
+from manor.config.polling import wait_for
 from manor.host.container.accounts import UnknownAccount
 from manor.host.kernel.process import is_alive
 from manor.host.lithos_files.container import Hook
@@ -61,9 +61,5 @@ class HookThread(threading.Thread):
             return error
 
     def _container_exits(self) -> bool:
-        deadline = time.monotonic() + EXITS_WITHIN_S
-        while is_alive(self._record.init_pid, self._record.init_start_time):
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(POLL_S)
-        return True
+        init = self._record.init_pid, self._record.init_start_time
+        return bool(wait_for(lambda: not is_alive(*init), EXITS_WITHIN_S, POLL_S))

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from manor.config.polling import polls
 from manor.host.kernel import cgroups, process
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import Record, RecordStore
@@ -46,13 +47,12 @@ def lift_fence(request: LiftRequest, master: Path = Path(DEFAULT_MASTER_CONFIG))
     """Withdraw a command's fence, and wait for the instances that it has stopped. Raises ManorError, OSError."""
     places, own = _read_node(master)
     fenced = [key for key in request.volumes if not withdraw_fence(places.volume_fences, key, own, request.holder)]
-    deadline = time.monotonic() + _READY_WITHIN_S
-    while True:
+    for _ in polls(_READY_WITHIN_S, _POLL_S):
         ready = {record.name for record in _read_records(places) if _is_ready(record)}
         not_ready = [name for name in request.stopped if name not in ready]
-        if fenced or not not_ready or time.monotonic() > deadline:
-            return LiftResult(fenced=fenced, not_ready=not_ready)
-        time.sleep(_POLL_S)
+        if fenced or not not_ready:
+            break
+    return LiftResult(fenced=fenced, not_ready=not_ready)
 
 
 def _read_node(master: Path) -> tuple[Places, OwnVolumes]:

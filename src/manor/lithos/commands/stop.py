@@ -8,10 +8,11 @@ import select
 import signal
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
+from manor.config.polling import wait_for
 from manor.host.container.launch import send_signal
 from manor.host.container.pid_one import discards_signal
 from manor.host.kernel.process import is_alive
@@ -62,11 +63,8 @@ def _stop_and_wait(places: Places, record: Record, number: int | None) -> None:
     else:
         mark_stopped(places, current)
         _send(current, signal.SIGKILL)
-    deadline = time.monotonic() + GONE_WITHIN_S
-    while _current(places, record) is not None:
-        if time.monotonic() > deadline:
-            raise Fatal(f"{record.name} still exists {GONE_WITHIN_S:g} s after it was killed; see lithos_ps")
-        time.sleep(POLL_S)
+    if not wait_for(lambda: _current(places, record) is None, GONE_WITHIN_S, POLL_S):
+        raise Fatal(f"{record.name} still exists {GONE_WITHIN_S:g} s after it was killed; see lithos_ps")
 
 
 def _current(places: Places, record: Record) -> Record | None:
@@ -91,22 +89,15 @@ def stop_container(places: Places, record: Record) -> list[KilledServer]:
     for server in saving:
         server.terminate()
     killed = []
-    if _wait(lambda: not any(server.is_alive for server in saving), grace_s):
-        _wait(has_exited, SCRIPT_ENDS_WITHIN_S if saving else 0)
+    if wait_for(lambda: not any(server.is_alive for server in saving), grace_s, POLL_S):
+        wait_for(has_exited, SCRIPT_ENDS_WITHIN_S if saving else 0, POLL_S)
         if is_first or record.saving:
             _send(record, _stop_signal(record))
-        _wait(has_exited, grace_s)
+        wait_for(has_exited, grace_s, POLL_S)
     else:
         killed = [servers.note_kill(record, volume) for volume in servers.unsaved(record)]
     _send(record, signal.SIGKILL)
     return killed
-
-
-def _wait(condition: Callable[[], bool], within_s: float) -> bool:
-    deadline = time.monotonic() + within_s
-    while not (holds := condition()) and time.monotonic() < deadline:
-        time.sleep(POLL_S)
-    return holds
 
 
 def _stop_signal(record: Record) -> int:

@@ -14,7 +14,6 @@ import os
 import re
 import shutil
 import socket
-import time
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -23,6 +22,7 @@ import msgspec
 
 from manor.config.dialect import LITHOS
 from manor.config.loader import ConfigError, load_file
+from manor.config.polling import polls
 from manor.host.kernel import conntrack, netlink, process
 from manor.host.kernel.files import locked_transient_directory, write_whole
 from manor.host.kernel.rtnetlink import SCOPE_LINK, Change, change_route
@@ -144,14 +144,12 @@ class Router:
         `node_dns`: its resolv.conf has the node's name servers, and none of its own choice.
         Returns the namespace's descriptor and the updated record. Also raises StartRefused.
         """
-        deadline = time.monotonic() + JOIN_WITHIN_S
-        while True:
+        for _ in polls(JOIN_WITHIN_S, JOIN_POLL_S):
             try:
                 return self._connect(record, hostname, node_dns=node_dns)
-            except MemberIsStarting as member:
-                if time.monotonic() > deadline:
-                    raise StartDelayed(f"it shares the network of {member}, which is still starting") from None
-            time.sleep(JOIN_POLL_S)
+            except MemberIsStarting as error:
+                member = str(error)
+        raise StartDelayed(f"it shares the network of {member}, which is still starting")
 
     def _connect(self, record: Record, hostname: str | None, *, node_dns: bool) -> tuple[int, Record]:
         key = Access.of(record).key

@@ -8,7 +8,6 @@ import os
 import signal
 import socket
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -16,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from manor.config.polling import polls
 from manor.host.container.launch import LaunchFailed
 from manor.host.kernel import process
 from manor.host.kernel.files import locked_transient_directory, remove_tree
@@ -153,12 +153,11 @@ class _Session:
         return Result(findings, address)
 
     def _supervisor_pid(self) -> int:
-        deadline = time.monotonic() + 2 * _patience_s()  # it may be restarting
-        while time.monotonic() < deadline:
+        # It may be restarting.
+        for _ in polls(2 * _patience_s(), POLL_S):
             status = read_status(self._host.places.status_file)
             if status is not None and os.path.exists(f"/proc/{status.master}"):
                 return status.master
-            time.sleep(POLL_S)
         raise StartRefused("lithos_tree is not running; see `systemctl status lithos`")
 
     def _publish(self, services: ServiceMap) -> list[IngressPort]:

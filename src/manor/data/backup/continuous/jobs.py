@@ -10,6 +10,7 @@ from typing import Generic, TypeVar
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.config.polling import wait_for
 from manor.data.backup.model import failure_of
 from manor.host.kernel.forked_call import ForkedCall
 from manor.model.backup_status import BackupFailure
@@ -71,10 +72,8 @@ def call_within(seconds: float, function: Callable[[], _Result], outcome: type[O
     """Run a call to its end, or stop it at a deadline."""
     job = Job(outcome)
     job.start(function)
-    deadline = time.monotonic() + seconds
     try:
-        while (ended := job.collect()) is None and time.monotonic() < deadline:
-            time.sleep(0.02)
+        ended = wait_for(job.collect, seconds, 0.02)
     finally:
         job.cancel()
     return ended or Outcome(failure=BackupFailure(cause="unreachable", text=f"it has not ended in {seconds:.0f} s"))

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import time
 from functools import partial
 from itertools import islice
 from typing import Final
 
+from manor.config.polling import polls, wait_for
 from manor.data.backup.continuous import increments, retention, second_copy
 from manor.data.backup.continuous.base import NEW_BASE_FILE
 from manor.data.backup.continuous.catch_up import CATCH_UP_FILE
@@ -84,9 +84,7 @@ def upload_wal(node: Node, project: str) -> None:
     for copy in second_copy.find_copies(node, project):
         with contextlib.suppress(FileNotFoundError):  # it has just been uploaded
             second_copy.upload_copy(node, copy)
-    deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
-    while any(request.exists() for request in requests) and time.monotonic() < deadline:
-        time.sleep(0.1)
+    wait_for(lambda: not any(request.exists() for request in requests), _CAUGHT_UP_WITHIN_S, 0.1)
 
 
 def request_base(node: Node, key: str) -> None:
@@ -121,11 +119,9 @@ def catch_up(node: Node, project: str) -> list[str]:
 
 def _back_up_when_free(node: Node, key: str, *, is_streamable: bool) -> increments.Increment:
     """Take an increment, after waiting up to a minute for a running backup. Then raises BlockingIOError."""
-    deadline = time.monotonic() + _CAUGHT_UP_WITHIN_S
-    while time.monotonic() < deadline:
+    for _ in polls(_CAUGHT_UP_WITHIN_S, 0.1):
         with contextlib.suppress(BlockingIOError):
             return increments.back_up_changes(node, key, is_streamable=is_streamable)
-        time.sleep(0.1)
     raise BlockingIOError
 
 
