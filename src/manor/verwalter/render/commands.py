@@ -205,8 +205,8 @@ class _Command(msgspec.Struct, frozen=True, kw_only=True):
             raise CommandFailed(refusal)
 
 
-class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
-    """`!Cmd [PROGRAM, ARGUMENT...]`: run a program, without sudo."""
+class _Program(_Command, frozen=True, kw_only=True):
+    """The base class of commands that run a program."""
 
     content: ClassVar[str] = "argv"
     argv: Annotated[tuple[str, ...], Length(1)]
@@ -216,6 +216,10 @@ class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
 
     def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
         return limits.command_refusal(expand(self.argv[0], names))
+
+
+class Cmd(_Program, frozen=True, kw_only=True, tag="Cmd"):
+    """`!Cmd [PROGRAM, ARGUMENT...]`: run a program, without sudo."""
 
     def execute(self, task: Task) -> None:
         argv = [expand(text, task.names) for text in self.argv]
@@ -223,17 +227,8 @@ class Cmd(_Command, frozen=True, kw_only=True, tag="Cmd"):
         task.run(argv)
 
 
-class RootCommand(_Command, frozen=True, kw_only=True, tag="RootCommand"):
+class RootCommand(_Program, frozen=True, kw_only=True, tag="RootCommand"):
     """`!RootCommand [PROGRAM, ARGUMENT...]`: run a program as root, through sudo if necessary."""
-
-    content: ClassVar[str] = "argv"
-    argv: Annotated[tuple[str, ...], Length(1)]
-
-    def texts(self) -> Iterable[str]:
-        return self.argv
-
-    def refusal(self, names: Mapping[str, str], limits: Limits) -> str | None:
-        return limits.command_refusal(expand(self.argv[0], names))
 
     def execute(self, task: Task) -> None:
         argv = [expand(text, task.names) for text in self.argv]

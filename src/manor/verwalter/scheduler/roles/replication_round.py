@@ -3,61 +3,50 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
-from functools import cached_property
 
+from manor.model.role_state import ClusterState
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import setups_of
 from manor.model.volumes.pin import VolumePin
-from manor.model.volumes.policy.facts import ReplicationFacts, working_pools
+from manor.model.volumes.policy.facts import ReplicationFacts
 from manor.model.volumes.policy.failover import FailoverPolicy
 from manor.model.volumes.policy.replication import ReplicationPolicy
-from manor.model.volumes.replication import PoolHealth
 from manor.verwalter.scheduler.roles.volume_facts import SpareCapacity, owners_of, role_facts
 from manor.verwalter.scheduler.roles.volumes import jobs_holding_volumes
 
 
-@dataclass(frozen=True, kw_only=True)
-class ReplicationRound:
-    """One round of decisions about replicated volumes. Its subclasses change `pins`."""
+def replicate_volumes(
+    cluster: ClusterState,
+    rounds: Collection[RoleRound],
+    nodes: Mapping[str, Node],
+    now: int,
+    wake: Callable[[int], None],
+    say: Callable[[str], None],
+) -> None:
+    """Advance the replication of volumes, and fail them over. Both change the cluster's pins."""
+    pins = cluster.volumes
+    declared = [f"{role.sandbox}/{name}" for role in rounds for name in role.declaration.volumes]
+    if not declared and not any(pin.replication for pin in pins.values()):
+        return
+    operations = [operation for operation in cluster.volume_operations.values() if not operation.has_ended]
+    in_use = volumes_in_use_by_commands(rounds, pins)
 
-    pins: dict[str, VolumePin]
-    rounds: Collection[RoleRound]
-    nodes: Mapping[str, Node]
-    in_operation: Collection[str]  # the volumes that are being moved, restored or loaded
-    in_use: Collection[str]  # by a job or a one-off container
-    now: int
-    wake: Callable[[int], None]
-    say: Callable[[str], None]
-
-    @cached_property
-    def working_pools(self) -> dict[str, PoolHealth]:
-        return working_pools(self.nodes)
-
-    def _facts(self) -> ReplicationFacts:
-        replicated = [key for key, pin in self.pins.items() if pin.replication is not None]
-        declared = [f"{role.sandbox}/{name}" for role in self.rounds for name in role.declaration.volumes]
+    def current_facts() -> ReplicationFacts:
+        replicated = [key for key, pin in pins.items() if pin.replication is not None]
         return ReplicationFacts(
-            pins=self.pins,
-            roles=[role_facts(role) for role in owners_of([*replicated, *declared], self.rounds)],
-            nodes=self.nodes,
-            in_operation=self.in_operation,
-            in_use=self.in_use,
-            now=self.now,
-            wake=self.wake,
-            say=self.say,
+            pins=pins,
+            roles=[role_facts(role) for role in owners_of([*replicated, *declared], rounds)],
+            nodes=nodes,
+            in_operation={key for operation in operations for key in operation.volumes},
+            in_use=in_use,
+            now=now,
+            wake=wake,
+            say=say,
         )
 
-
-class ReplicationStages(ReplicationRound):
-    def advance(self) -> None:
-        ReplicationPolicy(**vars(self._facts())).advance()
-
-
-class Failover(ReplicationRound):
-    def place(self) -> None:
-        FailoverPolicy(**vars(self._facts()), capacity=SpareCapacity(self.nodes, self.rounds)).place()
+    ReplicationPolicy(**vars(current_facts())).advance()
+    FailoverPolicy(**vars(current_facts()), capacity=SpareCapacity(nodes, rounds)).place()
 
 
 def volumes_in_use_by_commands(rounds: Collection[RoleRound], pins: Mapping[str, VolumePin]) -> set[str]:

@@ -65,12 +65,7 @@ from manor.verwalter.scheduler.roles.output import Part, part_of, removed_part
 from manor.verwalter.scheduler.roles.placement import Budget
 from manor.verwalter.scheduler.roles.ports import RESTS_MS, PortAllocator
 from manor.verwalter.scheduler.roles.rebalancing import Rebalancer
-from manor.verwalter.scheduler.roles.replication_round import (
-    Failover,
-    ReplicationRound,
-    ReplicationStages,
-    volumes_in_use_by_commands,
-)
+from manor.verwalter.scheduler.roles.replication_round import replicate_volumes
 from manor.verwalter.scheduler.roles.shared_failures import note_shared_failure
 from manor.verwalter.scheduler.roles.watch import follow_updates
 from manor.verwalter.scheduler.roles.watch_judge import judge_release
@@ -404,7 +399,7 @@ class _Round:
             lift_fences(self.cluster.volumes, self.nodes, self.cluster.volume_operations, self.now, self._say)
         follow_copies(self.cluster.volumes, self.nodes, self.now, self._say)
         if self.majority:
-            self._replicate_volumes()
+            replicate_volumes(self.cluster, self.rounds.values(), self.nodes, self.now, self.wake, self._say)
         graph = {name: role.declaration.with_ for name, role in self.rounds.items()}
         dependencies_first = list(graphlib.TopologicalSorter(graph).static_order())
         for phase in (
@@ -425,24 +420,6 @@ class _Round:
             pin_node_copies(self.cluster, self.rounds.values(), self.nodes, self.now)
             record_backup_exclusions(self.rounds.values(), self.cluster.volumes)
             self.rebalancer.plan(self.rounds.keys() - self._frozen, self.wake)
-
-    def _replicate_volumes(self) -> None:
-        pins, rounds = self.cluster.volumes, self.rounds.values()
-        if not any(role.declaration.volumes for role in rounds) and not any(pin.replication for pin in pins.values()):
-            return
-        operations = self.cluster.volume_operations.values()
-        shared = ReplicationRound(
-            pins=pins,
-            rounds=rounds,
-            nodes=self.nodes,
-            in_operation={key for operation in operations if not operation.has_ended for key in operation.volumes},
-            in_use=volumes_in_use_by_commands(rounds, pins),
-            now=self.now,
-            wake=self.wake,
-            say=self._say,
-        )
-        ReplicationStages(**vars(shared)).advance()
-        Failover(**vars(shared)).place()
 
     def _for_each(self, names: list[str], phase: Callable[[RoleRound], None]) -> None:
         for name in names:
