@@ -20,7 +20,7 @@ Address = TypeVar("Address", bound=Any)
 
 @dataclass(slots=True)
 class LinkConditions:
-    """Delay, loss and duplication of packets. `Network.set_weather` overrides them per direction."""
+    """Delay, loss and duplication of packets."""
 
     delay_s: tuple[float, float] = (0.001, 0.001)  # uniform between the two, per packet
     loss: float = 0.0  # probability 0..1
@@ -61,7 +61,6 @@ class Network(Generic[Address]):
         self.sent = 0  # packets handed to `send`, delivered or not
         self.delivered = 0
         self._receivers: dict[Address, Callable[[Any, Address], None]] = {}
-        self._directed: dict[tuple[Address, Address], LinkConditions] = {}
         self._cuts: set[tuple[Address, Address]] = set()
         self._side: dict[Address, int] = {}
 
@@ -72,13 +71,6 @@ class Network(Generic[Address]):
     def detach(self, address: Address) -> None:
         """Drop all packets for the address, including those in flight."""
         self._receivers.pop(address, None)
-
-    def set_weather(self, source: Address, target: Address, weather: LinkConditions | None) -> None:
-        """Override the link conditions in one direction; None removes the override."""
-        if weather is None:
-            self._directed.pop((source, target), None)
-        else:
-            self._directed[source, target] = weather
 
     def cut(self, source: Address, target: Address) -> None:
         """Drop all packets from source to target. The reverse direction is unaffected."""
@@ -106,7 +98,7 @@ class Network(Generic[Address]):
         """Send one message. Random number use depends on the link conditions, so a seed reproduces a run only
         under the same conditions."""
         self.sent += 1
-        weather = self._directed.get((source, target), self.weather)
+        weather = self.weather
         if not self.reaches(source, target):
             return
         if weather.loss and self.rng.random() < weather.loss:

@@ -125,13 +125,13 @@ def test_what_is_older_than_the_window_goes_and_its_series_are_forgotten() -> No
     grow(store, 60, 300, "lasting")
     times, _, _ = everything(store)
     assert times[-1] - times[0] <= 120_000
-    assert store.table.labels(store.table.all_ids()) == [labels_of("lasting")]
+    assert store.table.labels(store.table.matching([])) == [labels_of("lasting")]
 
 
 def test_ids_of_forgotten_series_rest_before_they_mean_something_else() -> None:
     store = new_store(keep=120_000)
     grow(store, 0, 60, "old")
-    old = store.table.all_ids()[0]
+    old = store.table.matching([])[0]
     grow(store, 60, 200, "lasting")
     assert old not in store.table.matching([Matcher("__name__", Matching.EQUAL, "old")])
     assert store.table.intern(labels_of("new")) != old

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.cli.demo.cluster import Cluster, CommandFailed, clean, own_processes
+from manor.cli.demo.cluster import Cluster, CommandFailed, clean
 from manor.config.errors import ManorError
 from manor.host.kernel import cgroups, mounts, netlink
 from tests.cli.demo.machines import label, machines
@@ -100,7 +100,7 @@ def test_another_process_takes_everything_down_after_a_kill(directory: Path) -> 
     killed = subprocess.run([sys.executable, "-c", making], timeout=200)
     assert killed.returncode == -9
     left = Cluster.open(directory)
-    assert len(own_processes(left.record)) >= 3
+    assert len(cgroups.processes(left.record.cgroup, recursive=True)) >= 3
 
     assert clean(directory)
 

@@ -221,9 +221,6 @@ class SeriesTable:
         """Return the number of series for each value of a label."""
         return {value: len(_listed(ids)) for value, ids in self._having.get(name, {}).copy().items()}
 
-    def all_ids(self) -> Ids:
-        return np.flatnonzero(self._all()).astype(np.int32)
-
     def forget(self, ids: Iterable[int]) -> None:
         """Remove series that no longer have samples."""
         gone = set(ids)

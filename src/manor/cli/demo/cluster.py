@@ -13,7 +13,6 @@ import contextlib
 import errno
 import fcntl
 import ipaddress
-import os
 import shlex
 import socket
 import subprocess
@@ -284,8 +283,3 @@ def free_network() -> str:
         if not any(ipaddress.ip_network(candidate).overlaps(route) for route in routes if route.prefixlen > 0):
             return candidate
     raise ManorError(f"none of {', '.join(NETWORKS)} is free on this machine; remove a route to one of them")
-
-
-def own_processes(record: ClusterRecord) -> list[int]:
-    """Host pids in the cluster's cgroups; empty after `take_down`."""
-    return sorted(pid for pid in cgroups.processes(record.cgroup, recursive=True) if pid != os.getpid())
