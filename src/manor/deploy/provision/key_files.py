@@ -56,12 +56,17 @@ def sandbox_key_paths(files: Mapping[str, bytes]) -> dict[str, str]:
     paths = {}
     for path, content in files.items():
         if re.fullmatch(r"lithos/(sandboxes/.+|default-sandbox)\.yaml", path):
-            try:
-                options = yaml.load(content, yaml.BaseLoader)
-            except yaml.YAMLError:
-                continue  # `lithos_check` reports it, with its position
-            if isinstance(options, dict):
-                key = options.get("secrets-private-key") or options.get("secrets_private_key")
-                if isinstance(key, str) and key.startswith("/"):
-                    paths[PurePosixPath(path).stem] = key
+            options = parse_options(content)
+            key = options.get("secrets-private-key") or options.get("secrets_private_key")
+            if isinstance(key, str) and key.startswith("/"):
+                paths[PurePosixPath(path).stem] = key
     return paths
+
+
+def parse_options(content: bytes) -> Mapping[str, object]:
+    """Return the options of a YAML file. An invalid file has none; the tool that owns it reports the mistake."""
+    try:
+        options = yaml.load(content, yaml.BaseLoader)
+    except yaml.YAMLError:
+        return {}
+    return options if isinstance(options, dict) else {}

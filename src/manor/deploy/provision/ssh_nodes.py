@@ -21,10 +21,12 @@ from manor.deploy.provision.calls import Call
 from manor.deploy.provision.clusters import Cluster, Host
 from manor.deploy.provision.errors import ClusterBusy
 from manor.deploy.provision.joining import in_parallel
+from manor.deploy.provision.key_files import parse_options, sandbox_key_paths
 from manor.deploy.provision.node_state import NodeState, Peer, parse_files
 from manor.deploy.provision.record import Record
-from manor.deploy.provision.remote import RemoteFailed, connection_errors
+from manor.deploy.provision.remote import Remote, RemoteFailed, connection_errors
 from manor.deploy.provision.survey import Survey
+from manor.host.lithos_files.sandbox import DEFAULT_SANDBOX_KEY
 from manor.host.shell import shell_script
 from manor.model.protocol import UNSTATED_PROTOCOL
 
@@ -62,9 +64,7 @@ class SshNodes:
 
     def _read(self, login: str) -> NodeState | str:
         try:
-            return self._connections[login] or parse_state(
-                self._cluster.remote(login).run(shell_script("read_state"), str(CANTAL_PORT), timeout_s=READ_TIMEOUT_S)
-            )
+            return self._connections[login] or read_node_state(self._cluster.remote(login))
         except RemoteFailed as error:
             return str(error)
         except ManorError as error:
@@ -142,11 +142,23 @@ def this_user() -> tuple[str, str]:
         return "unknown", socket.gethostname()
 
 
-def parse_state(output: str) -> NodeState:
-    values = {
-        name: base64.b64decode(value) for name, _, value in (line.rpartition(" ") for line in output.splitlines())
-    }
+def read_node_state(remote: Remote) -> NodeState:
+    """Read a node's files. That takes a second trip only if a sandbox names another key file than the default."""
+    values = _read_values(remote, [DEFAULT_SANDBOX_KEY])
+    key_paths = set(sandbox_key_paths({path.removeprefix("/etc/"): value for path, value in values.items()}).values())
+    if key_paths - {DEFAULT_SANDBOX_KEY}:
+        values = _read_values(remote, sorted(key_paths))
+    elif not key_paths:
+        values.pop(DEFAULT_SANDBOX_KEY, None)
+    return _parse_state(values)
 
+
+def _read_values(remote: Remote, paths: Sequence[str]) -> dict[str, bytes]:
+    output = remote.run(shell_script("read_state"), str(CANTAL_PORT), *paths, timeout_s=READ_TIMEOUT_S)
+    return {name: base64.b64decode(value) for name, _, value in (line.rpartition(" ") for line in output.splitlines())}
+
+
+def _parse_state(values: Mapping[str, bytes]) -> NodeState:
     def text(name: str) -> str:
         return values.get(name, b"").decode(errors="replace").strip()
 
@@ -154,6 +166,7 @@ def parse_state(output: str) -> NodeState:
         peers = msgspec.json.decode(values.get("peers", b""), type=_Peers).peers
     except msgspec.MsgspecError:  # cantal is not running
         peers = ()
+    settings = parse_options(values.get("/etc/verwalter/verwalter.yaml", b""))
     return replace(
         parse_files(text("name"), {path: content for path, content in values.items() if path.startswith("/")}),
         hostname=text("hostname"),
@@ -164,5 +177,5 @@ def parse_state(output: str) -> NodeState:
         daemon_options=text("/etc/default/cantal"),
         wireguard=text("wireguard"),
         has_etc=bool(text("etc")),
-        has_fixed_roles=not text("roles_from_releases"),
+        has_fixed_roles=not {"roles-from-releases", "roles_from_releases"} & settings.keys(),
     )
