@@ -293,12 +293,11 @@ def test_a_quiet_config_leaves_the_sandbox_to_the_cluster(manor):
 
 
 def test_bash_completes_commands_and_their_options(manor):
-    complete = 'COMP_WORDS=(manor "$@"); COMP_CWORD=$#; _manor; echo "${COMPREPLY[@]}"'
+    complete = 'COMP_WORDS=(manor "$@"); COMP_CWORD=$#; _shtab_manor; echo "${COMPREPLY[@]}"'
     script = f"{manor('completion bash')[1]}\n{complete}"
-    found = [
-        subprocess.check_output(["bash", "-c", script, "", *words], text=True) for words in (["rol"], ["logs", "--ta"])
-    ]
-    assert found == ["rollback\n", "--tail\n"]
+    lines = ("rol", "logs --ta", "node dra", "logs --file /pro")
+    found = [subprocess.check_output(["bash", "-c", script, "", *line.split()], text=True) for line in lines]
+    assert found == ["rollback\n", "--tail\n", "drain\n", "/proc\n"]
 
 
 def test_a_one_off_container_runs_where_its_volume_is():

@@ -13,13 +13,13 @@ from tests.portable.client import bare_environment
 
 ALL_HELP = """
 from manor.cli import SUBCOMMANDS
-from manor.deploy.packaging.manuals import help_of
+from manor.deploy.packaging.manuals import parser_of
 import importlib, pkgutil, manor.deploy.deployment
 # Some modules are imported late.
 for module in pkgutil.walk_packages(manor.deploy.deployment.__path__, "manor.deploy.deployment."):
     importlib.import_module(module.name)
 for name in SUBCOMMANDS.keys() - {"up", "demo"}:
-    assert help_of("manor.cli:main", "manor", name).startswith("usage: manor"), name
+    assert parser_of("manor.cli:main", "manor", name).format_help().startswith("usage: manor"), name
 """
 
 

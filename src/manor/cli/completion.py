@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from manor.cli import SUBCOMMANDS
 from manor.cli.runner import Command, Context, Parser
-from manor.deploy.packaging.manuals import WRITERS, help_of, options_of
+from manor.deploy.packaging.manuals import SHELLS, completion_script, parser_of
 
 
 def _arguments(parser: Parser) -> None:
-    parser.add_argument("shell", choices=WRITERS, help="the shell to print a script for")
+    parser.add_argument("shell", choices=SHELLS, help="the shell to print a script for")
 
 
 def _run(context: Context) -> None:
-    options = {name: options_of(help_of("manor.cli:main", "manor", name)) for name in SUBCOMMANDS}
-    print(WRITERS[context.options.shell]("manor", ["--help", "--version"], options), end="")
+    print(completion_script(parser_of("manor.cli:main", "manor"), context.options.shell))
 
 
 main = Command(

@@ -1,7 +1,8 @@
-"""Generate man pages and shell completions from the `--help` of each command."""
+"""Generate man pages and shell completions from the argument parser of each command."""
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import gzip
 import io
@@ -11,7 +12,7 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator
 from pkgutil import resolve_name
 from typing import Final
 
@@ -19,14 +20,12 @@ from manor.deploy.packaging import sources
 from manor.deploy.packaging.targets import BuildFailed
 from manor.host.kernel.platforms import is_linux_only
 
-OPTION: Final = re.compile(r"(?<![\w-])(--[a-z][a-z-]+)")
-SUBCOMMAND: Final = re.compile(r"(?m)^ {2,4}([a-z][a-z_-]+)(?:, [a-z]+)? {2,}\S")
-WITH_SUBCOMMANDS: Final = ("manor", "verwalter-ctl", "cantal")
 SHELLS: Final = {
     "bash": "usr/share/bash-completion/completions/{name}",
     "zsh": "usr/share/zsh/vendor-completions/_{name}",
     "fish": "usr/share/fish/vendor_completions.d/{name}.fish",
 }
+_SUBCOMMAND: Final = re.compile(r"(?m)^  ([a-z]+) {2,}(\S.*)")
 
 
 def generate() -> dict[str, bytes]:
@@ -36,28 +35,53 @@ def generate() -> dict[str, bytes]:
     done = subprocess.run([sys.executable, "-m", __name__], capture_output=True, text=True, env=environment, cwd="/")
     if done.returncode != 0:
         raise BuildFailed(f"cannot generate the man pages:\n{done.stderr.strip()}")
-    day = time.strftime("%Y-%m-%d", time.gmtime(sources.commit_time()))
-    files = {}
-    for name, (text, subcommands) in json.loads(done.stdout).items():
-        pages = {name: text} | {f"{name}-{word}": page for word, page in subcommands.items()}
-        for title, page in pages.items():
-            files[f"usr/share/man/man1/{title}.1.gz"] = gzip.compress(manual(title, page, day).encode(), mtime=0)
-        options = {word: options_of(page) for word, page in subcommands.items()}
-        for shell, path in SHELLS.items():
-            files[path.format(name=name)] = WRITERS[shell](name, options_of(text), options).encode()
-    return files
+    files = {path: text.encode() for path, text in json.loads(done.stdout).items()}
+    return {path: gzip.compress(text, mtime=0) if path.endswith(".gz") else text for path, text in files.items()}
 
 
-def collect_help() -> dict[str, tuple[str, dict[str, str]]]:
-    """Map each command to its help and that of its subcommands."""
-    found = {}
-    for name, entry in sources.entry_points().items():
-        if not _can_run(name):
-            continue
-        text = help_of(entry, name)
-        words = SUBCOMMAND.findall(text) if name in WITH_SUBCOMMANDS else []
-        found[name] = text, {word: help_of(entry, name, word) for word in words if _can_run(f"{name} {word}")}
-    return found
+def parser_of(entry: str, *words: str) -> argparse.ArgumentParser:
+    """Return the parser that handles a command's `--help`. `manor` and `vagga` have none, so theirs is made from it."""
+    from unittest.mock import patch
+
+    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
+    with (
+        patch.object(sys, "argv", [*words, "--help"]),
+        patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help,
+        contextlib.redirect_stdout(output),
+        contextlib.suppress(SystemExit),
+    ):
+        resolve_name(entry)()
+    if print_help.called:
+        parser: argparse.ArgumentParser = print_help.call_args.args[0]
+        return parser
+    output.seek(0)
+    usage, _, text = output.read().removeprefix("usage: ").partition("\n\n")
+    parser = argparse.ArgumentParser(words[0], usage, text, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--version", action="store_true", help="print the version")
+    if words == ("manor",):
+        subparsers = parser.add_subparsers(prog="manor", metavar="SUBCOMMAND")
+        for word, summary in _SUBCOMMAND.findall(text):
+            if _can_run(f"manor {word}"):
+                subparsers.add_parser(word, help=summary)
+                subparsers.choices[word] = parser_of(entry, "manor", word)
+    return parser
+
+
+def completion_script(parser: argparse.ArgumentParser, shell: str) -> str:
+    """Return a script that completes subcommands, options and choices, and any other value as a file name."""
+    import shtab
+
+    for action in (action for one in _with_subcommands(parser) for action in one._actions):
+        if action.nargs != 0 and not action.choices:
+            vars(action)["complete"] = shtab.FILE
+    return shtab.complete(parser, shell)
+
+
+def _with_subcommands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
+    yield parser
+    for action in parser._actions:
+        for child in action.choices.values() if isinstance(action, argparse._SubParsersAction) else ():
+            yield from _with_subcommands(child)
 
 
 def _can_run(command: str) -> bool:
@@ -65,73 +89,20 @@ def _can_run(command: str) -> bool:
     return sys.platform == "linux" or not is_linux_only(command)
 
 
-def help_of(entry: str, *words: str) -> str:
-    sys.argv = [*words, "--help"]
-    output = io.TextIOWrapper(io.BytesIO(), encoding="utf-8")
-    with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output), contextlib.suppress(SystemExit):
-        resolve_name(entry)()
-    output.seek(0)
-    return output.read().strip()
+def _texts() -> Iterator[tuple[str, str]]:
+    from argparse_manpage.manpage import Manpage
 
+    day = time.strftime("%Y-%m-%d", time.gmtime(sources.commit_time()))
+    for name, entry in sources.entry_points().items():
+        if _can_run(name):
+            parser = parser_of(entry, name)
+            yield from ((path.format(name=name), completion_script(parser, shell)) for shell, path in SHELLS.items())
+            for command in _with_subcommands(parser):
+                page = Manpage(command)
+                page.prog, page.date, page.source, page.manual = command.prog.replace(" ", "-"), day, "manor", "manor"
+                page.description = (command.description or "").partition("\n")[0]
+                yield f"usr/share/man/man1/{page.prog}.1.gz", str(page)
 
-def options_of(text: str) -> list[str]:
-    return sorted(set(OPTION.findall(text)))
-
-
-def manual(name: str, text: str, day: str) -> str:
-    """Put a help text under the standard headings of man(7)."""
-    usage, _, rest = text.partition("\n\n")
-    described = rest.strip().splitlines()
-    what = described[0].strip().rstrip(".") if described else name
-    escaped = "\n".join("\\&" + line.replace("\\", "\\e").replace("-", "\\-") for line in rest.splitlines())
-    synopsis = "\n".join("\\&" + line.replace("\\", "\\e").replace("-", "\\-") for line in usage.splitlines())
-    return (
-        f'.TH "{name.upper()}" 1 "{day}" "manor"\n.SH NAME\n{name} \\- {what}\n'
-        f".SH SYNOPSIS\n.nf\n{synopsis}\n.fi\n.SH DESCRIPTION\n.nf\n{escaped}\n.fi\n"
-    )
-
-
-def bash(name: str, options: Sequence[str], subcommands: Mapping[str, Sequence[str]]) -> str:
-    function = "_" + name.replace("-", "_")
-    cases = "".join(f'        {word}) words="{" ".join(found)}" ;;\n' for word, found in subcommands.items())
-    first = " ".join([*subcommands, *options])
-    return f"""# bash completion for {name}
-{function}() {{
-    local words="{first}"
-    case "${{COMP_WORDS[1]}}" in
-{cases}        *) ;;
-    esac
-    [ "$COMP_CWORD" -gt 1 ] || words="{first}"
-    COMPREPLY=($(compgen -W "$words" -- "${{COMP_WORDS[COMP_CWORD]}}"))
-    [ ${{#COMPREPLY[@]}} -gt 0 ] || COMPREPLY=($(compgen -f -- "${{COMP_WORDS[COMP_CWORD]}}"))
-}}
-complete -F {function} {name}
-"""
-
-
-def zsh(name: str, options: Sequence[str], subcommands: Mapping[str, Sequence[str]]) -> str:
-    cases = "".join(f"    {word}) compadd -- {' '.join(found)} ;;\n" for word, found in subcommands.items())
-    return f"""#compdef {name}
-if (( CURRENT == 2 )); then
-  compadd -- {" ".join([*subcommands, *options])}
-else
-  case "$words[2]" in
-{cases}    *) compadd -- {" ".join(options)} ;;
-  esac
-  _files
-fi
-"""
-
-
-def fish(name: str, options: Sequence[str], subcommands: Mapping[str, Sequence[str]]) -> str:
-    lines = [f"complete -c {name} -n __fish_use_subcommand -f -a '{' '.join(subcommands)}'"] if subcommands else []
-    lines += [f"complete -c {name} -l {option[2:]}" for option in options]
-    for word, found in subcommands.items():
-        lines += [f"complete -c {name} -n '__fish_seen_subcommand_from {word}' -l {option[2:]}" for option in found]
-    return "\n".join([*lines, ""])
-
-
-WRITERS: Final = {"bash": bash, "zsh": zsh, "fish": fish}
 
 if __name__ == "__main__":
-    print(json.dumps(collect_help()))
+    print(json.dumps(dict(_texts())))
