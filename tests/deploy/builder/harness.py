@@ -10,11 +10,12 @@ import msgspec
 import pyrage
 
 import manor
+from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.compose.yaml_output import Tagged, dump
 from manor.deploy.deployment.assemble.build_context import BuildContext
 from manor.images import build_protocol as protocol
 
-CONTAINERS = {"app": {"setup": [Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})]}}
+CONTAINERS = {"app": GeneratedContainer([Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})])}
 LAUNCH = """
 import os, sys
 from pathlib import Path

@@ -38,7 +38,7 @@ def project(tmp_path):
 def after(compiled, is_written=True):
     """Return what the compiler knows about a cluster that runs this."""
     volumes = list(compiled.native.volumes)
-    existing = [name for name in volumes if is_written or "ship" not in compiled.native.volumes[name]]
+    existing = [name for name in volumes if is_written or not compiled.native.volumes[name].ship]
     return {"volumes": existing, "mounted_volumes": volumes, "mounts": compiled.native.sources.records()}
 
 

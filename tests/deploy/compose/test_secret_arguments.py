@@ -31,11 +31,11 @@ volumes:
         self.native = compile_release(project, Target(encrypt=encryptor.encrypt), diagnostics)
         self.warnings = "\n".join(map(str, diagnostics.warnings))
         assert "hunter" not in "".join(self.native.files("default").values())
-        steps = self.native.containers["shop-db"]["setup"]
+        steps = self.native.containers["shop-db"].setup
         self.overrides = [step.value for step in steps if step.tag == "ImageConfig"]
 
     def secrets(self, service="db"):
-        (text,) = self.native.containers[f"shop-{service}"]["setup"][-1].value.values()
+        (text,) = self.native.containers[f"shop-{service}"].setup[-1].value.values()
         return yaml.load(text, yaml.BaseLoader).get("secret-arguments", {})
 
     def run(self, words):

@@ -64,6 +64,6 @@ def test_a_copy_that_only_the_built_image_shows_is_named_then(tmp_path, last_ste
 
 def test_an_env_file_in_a_mounted_directory_is_encrypted(tmp_path):
     native, _ = compile_with(tmp_path, "FROM a")
-    steps = native.containers["shop-db"]["setup"]
+    steps = native.containers["shop-db"].setup
     assert "!/db.env" in next(step for step in steps if step.tag == "Copy").value["rules"]
     assert "/conf/db.env: !SecretFile" in steps[-1].value["/config/service.yaml"]

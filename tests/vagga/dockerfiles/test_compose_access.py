@@ -133,7 +133,7 @@ def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(pro
     project.write("compose.yaml", "services: { web: { build: app } }")
     _, containers, diagnostics = compile_project(project)
     diagnostics.raise_errors()
-    [[step]] = (container["setup"] for container in containers.values())
+    [[step]] = (container.setup for container in containers.values())
     assert step.value["path"] == "app/dockerfile"
     assert image_sources(step, project.root) == [Source("docker://r.test/a", None)]
 

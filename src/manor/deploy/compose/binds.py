@@ -11,8 +11,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.deploy.compose.bind_sources import KEY_NAME, SECRET_NAME, BindSources, Kind, Source
 from manor.deploy.compose.desktop_files import DESKTOP_FILES, without_desktop_files
+from manor.deploy.compose.generated import GeneratedVolume, HostDirectory
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.mount_notices import setting_for, setting_for_path
 from manor.deploy.compose.network_mode import is_on_host_network
@@ -24,6 +27,7 @@ from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import is_source_tree
 from manor.deploy.compose.spec import Mount
 from manor.deploy.compose.yaml_output import Tagged, given
+from manor.host.lithos_files.container import DataVolume, ImagePath, Readonly
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_SUFFIX, format_tracked
 from manor.model.allowances import Allowances
 from manor.model.path_names import escape_path
@@ -50,7 +54,8 @@ _INSTEAD_OF_DOCKER: Final = {
     "": "remove this mount",
 }
 
-EncryptFile = Callable[[KeyPath, str, Path], Tagged | None]  # the key, a name for the secret, and the file
+# Its arguments are the key, a name for the secret, and the file.
+EncryptFile = Callable[[KeyPath, str, Path], GeneratedVolume | None]
 
 
 def _allowance(path: Path, *, read_only: bool) -> Allowances:
@@ -83,7 +88,7 @@ class Binds:
         self.steps: list[Tagged] = []
         self.empty: list[str] = []  # the mount points of missing directories
 
-    def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, Tagged | None]]:
+    def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, GeneratedVolume | None]]:
         """Yield the mount points and volumes that stand for a mount: its own first, then those inside it."""
         service = self._service
         path = Path(mount.source)
@@ -93,7 +98,7 @@ class Binds:
         elif self._sources.is_left_out(service.spec, mount):
             self._explain_left_out(key, mount)
             if mount.read_only:
-                yield mount.target, Tagged("ImagePath", posixpath.normpath(mount.target))
+                yield mount.target, ImagePath(path=posixpath.normpath(mount.target))
         elif mount.source in TIME_ZONE_FILES:
             if not service.spec.variables.get("TZ"):
                 cause = "a service does not get its node's time zone, so that of the image would apply"
@@ -104,7 +109,7 @@ class Binds:
             )
             self.empty.append(mount.target)
             self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
-            yield mount.target, Tagged("ImagePath", EMPTY_DIRECTORY)
+            yield mount.target, ImagePath(path=EMPTY_DIRECTORY)
         else:
             if mount.bind and mount.bind.propagation.endswith(("shared", "slave")):
                 cause = f"`{mount.bind.propagation}` is not supported, so the service would miss later mounts below it"
@@ -253,16 +258,16 @@ class Binds:
         """Return whether a source is invisible through a mount of a directory around it."""
         return source.kind is Kind.CONTENT or (source.kind is Kind.SHIPPED and os.path.isfile(source.path))
 
-    def _volume(self, key: KeyPath, source: Source, *, read_only: bool) -> Tagged | None:
+    def _volume(self, key: KeyPath, source: Source, *, read_only: bool) -> GeneratedVolume | None:
         owner = self._sources.owner(source)
         if owner.kind is Kind.HOST:
             return self._host_path(key, source.path, read_only=read_only)
         subpath = None if owner == source else str(source.path.relative_to(owner.path))
-        options = {"name": owner.volume, "read-only": read_only or None, "subpath": subpath, "owned": True}
         if owner.kind is Kind.SHIPPED and owner.is_file:
-            options["subpath"] = owner.path.name
+            subpath = owner.path.name
+        volume = DataVolume(name=owner.volume, read_only=read_only, subpath=subpath, owned=True)
         if owner.kind is Kind.DATA or self._sources.is_no_longer_shipped(owner):
-            return Tagged("Volume", given(options))
+            return volume
         real = Path(os.path.realpath(owner.path))
         if owner.kind is Kind.SHIPPED and not owner.is_file and not os.path.lexists(owner.path):
             remedy = f"deploy from a checkout that has it, or start it empty with {setting_for(DATA, owner)}"
@@ -276,15 +281,15 @@ class Binds:
             return self._encrypt_file(key, owner.volume, real)
         inside = self._copy(owner, real)
         if owner.kind is Kind.CONTENT:
-            return Tagged("ImagePath", inside)
+            return ImagePath(path=inside)
         if os.path.isfile(real):
             inside = posixpath.dirname(inside)
-        return Tagged("Volume", given(options | {"ship": inside}))
+        return replace(volume, ship=inside)
 
-    def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> Tagged:
+    def _host_path(self, key: KeyPath, path: Path, *, read_only: bool) -> GeneratedVolume:
         needed = _allowance(path, read_only=read_only)
         self._service.require_allowance(key, f"the host path {path}", needed, "use a named volume")
-        return Tagged("Readonly", str(path)) if read_only else Tagged("Persistent", {"path": str(path)})
+        return Readonly(path=str(path)) if read_only else HostDirectory(str(path))
 
     def _copy(self, source: Source, real: Path) -> str:
         """Add the steps that ship a source, and return its path in the image."""

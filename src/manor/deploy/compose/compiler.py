@@ -15,13 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.config.dialect import LITHOS
-from manor.config.errors import ConfigError, Position, Problem
+from manor.config.errors import ConfigError, Position
 from manor.config.loader import load
 from manor.deploy.compose import scheduling
 from manor.deploy.compose.access_labels import check_access_labels
 from manor.deploy.compose.bind_sources import BindSources
 from manor.deploy.compose.container import NO_HEALTH_CHECK, container_config, extension_command, image_overrides
-from manor.deploy.compose.hooks import hook_options
+from manor.deploy.compose.generated import CommandEntry, DaemonEntry, GeneratedContainer, RoleEntry, ServiceConfig
+from manor.deploy.compose.hooks import hidden_hooks, pre_stop_timeout_s
 from manor.deploy.compose.images import base_containers, label_containers, project_root
 from manor.deploy.compose.mounts import Mounts
 from manor.deploy.compose.orphans import find_orphans, with_orphans
@@ -35,13 +36,14 @@ from manor.deploy.compose.support import check_keys, check_usage
 from manor.deploy.compose.traefik.labels import has_routers
 from manor.deploy.compose.update_options import add_update_options
 from manor.deploy.compose.volume_options import declare_replication
-from manor.deploy.compose.yaml_output import Tagged, dump, given
-from manor.host.lithos_files.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig
+from manor.deploy.compose.yaml_output import Tagged, as_document, dump
+from manor.host.lithos_files.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig, DataVolume
 from manor.lithos.validation.results import AnonymousVolume, ConfigIssue
 from manor.model.declaration import Role
 from manor.model.project_section import ProjectSection
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.reports import CONTAINER_FORMAT
+from manor.vagga.steps.image_overrides import ImageConfig
 
 RELEASE_FILE: Final = "release.yaml"
 SERVICES_MAX: Final = 200
@@ -66,19 +68,23 @@ _SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, 
 
 
 class CompiledProject(msgspec.Struct, frozen=True, kw_only=True):
-    """A release without images, and the containers to build them from, in `root`."""
+    """A release without images, and the vagga containers to build them from, in `root`.
+
+    `images` has the container of each daemon and command, and `labels` the services of each container, for a build's
+    output. `mounts` and `configs`, which lack the image's part, are by service. `orphans` is from `find_orphans`.
+    """
 
     name: str
     root: Path
-    containers: dict[str, Data]  # of vagga.yaml
+    containers: dict[str, GeneratedContainer]
     sources: BindSources
     spec: ReleaseSpec = msgspec.field(default_factory=ReleaseSpec)
-    images: dict[str, str] = {}  # daemon or command -> container
-    labels: dict[str, str] = {}  # generated container -> its services, for the output of a build
-    volumes: dict[str, Data] = {}  # the named ones that the file mounts, with their options
-    mounts: dict[str, Mounts] = {}  # by service
-    configs: dict[str, ContainerConfig] = {}  # by service, without the image's part
-    orphans: dict[str, str] = {}  # kept or not; see `find_orphans`
+    images: dict[str, str] = {}
+    labels: dict[str, str] = {}
+    volumes: dict[str, DataVolume] = {}
+    mounts: dict[str, Mounts] = {}
+    configs: dict[str, ContainerConfig] = {}
+    orphans: dict[str, str] = {}
 
     @property
     def role(self) -> Data:
@@ -98,9 +104,8 @@ class _Process(NamedTuple):
     """A daemon or command that a service becomes."""
 
     name: str
-    is_command: bool
     record: ServiceRecord
-    declaration: Data
+    declaration: DaemonEntry | CommandEntry
 
 
 def compile_release(project: Project, target: Target, diagnostics: Diagnostics) -> CompiledProject:
@@ -123,7 +128,7 @@ def compile_release(project: Project, target: Target, diagnostics: Diagnostics) 
     native = CompiledProject(
         name=project.name,
         root=root,
-        containers={name: container | {"layered": True} for name, container in containers.items()},
+        containers={name: replace(container, layered=True) for name, container in containers.items()},
         labels={name: label for name, label in label_containers(bases).items() if name in containers},
         sources=BindSources(project, target, root, diagnostics),
     )
@@ -139,13 +144,13 @@ def compile_release(project: Project, target: Target, diagnostics: Diagnostics) 
     daemons = {
         process.name: daemon_record(process.record, services[process.name], services, declared.update_options)
         for process in processes
-        if not process.is_command
+        if isinstance(process.declaration, DaemonEntry)
     }
     diagnostics.raise_errors()
     spec = replace(
         declared,
         daemons=daemons,
-        commands={process.name: process.record for process in processes if process.is_command},
+        commands={process.name: process.record for process in processes if process.name not in daemons},
         project=ProjectSection(name=str(project.name), kind="compose", mounts=native.sources.records()),
         container_format=_container_format(native.configs.values()),
         encrypted=dict(target.ciphertexts),
@@ -164,24 +169,23 @@ def _declare(
 
     These are stored as the user wrote them, even where that is the default, so they start as a document.
     """
-    commands = {process.name: process.declaration for process in processes if process.is_command}
-    first = [name for name, command in commands.items() if command.get("before-deploy")]
-    role: Data = {
-        "daemons": {process.name: process.declaration for process in processes if not process.is_command},
-        "commands": commands,
-        "update": scheduling.declare_update(services, first),
-    }
-    written = {"daemons": {}, "commands": {}, "role": role}
+    commands = {name: entry for name, _, entry in processes if isinstance(entry, CommandEntry)}
+    role = RoleEntry(
+        daemons={name: entry for name, _, entry in processes if isinstance(entry, DaemonEntry)},
+        commands=commands,
+        update=scheduling.declare_update(services, [name for name, one in commands.items() if one.before_deploy]),
+        networks=sorted({network for service in services for network in shared_networks(service)}),
+        backups=hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics)),
+        no_backup=scheduling.volumes_without_backup(project),
+        volumes=declare_replication(project, diagnostics),
+    )
+    written = {"daemons": {}, "commands": {}, "role": as_document(role)}
     add_update_options(written, project, diagnostics)
-    optional = {
-        "networks": sorted({network for service in services for network in shared_networks(service)}),
-        "backups": hide_in_backups(project, scheduling.declare_backups(project, target, diagnostics)),
-        "no-backup": scheduling.volumes_without_backup(project),
-        "volumes": declare_replication(project, diagnostics),
-    }
-    role |= given(optional)
-    for problem in _schema_problems(role, Role):
-        diagnostics.error(role_position(project, problem.path), problem.text)
+    try:
+        _load_generated(written["role"], Role)
+    except ConfigError as invalid:
+        for problem in invalid.problems:
+            diagnostics.error(role_position(project, problem.path), problem.text)
     return ReleaseSpec.read(written)
 
 
@@ -230,31 +234,28 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     if len(service.spec.group_add) > SUPPLEMENTARY_GROUPS_MAX:
         service.error(("group_add",), f"a service can have {SUPPLEMENTARY_GROUPS_MAX} more groups; list fewer")
     mounts = native.mounts[service.name] = Mounts(service, native.root, native.sources)
-    overrides = image_overrides(service)
-    config = container_config(service, mounts.volumes)
-    config |= mounts.container_options
-    if mounts.needs_stable_hostname:
-        config.pop("unique-hostname", None)
-    overrides |= given({"mounted": mounts.possible_programs})
+    overrides = replace(image_overrides(service), mounted=mounts.possible_programs)
+    common = container_config(service, mounts.volumes, keeps_hostname=mounts.needs_stable_hostname)
     check_secret_files(service)
     secrets = SecretArguments(service)
     overrides = secrets.hide_in_overrides(overrides)
-    hooks = hook_options(service, secrets)
-    mounted = (volume.value for volume in mounts.volumes.values() if volume.tag == "Volume")
-    native.volumes.update({options["name"]: options for options in mounted if "name" in options})
-    _add_config(native, service, config | hooks | {"executable": "/"})
+    post_start = list(hidden_hooks(service, "post_start", secrets))
+    pre_stop = list(hidden_hooks(service, "pre_stop", secrets))
+    own = replace(common, post_start=post_start, pre_stop=pre_stop, pre_stop_timeout=pre_stop_timeout_s(service))
+    native.volumes.update(mounts.named_volumes)
+    _add_config(native, service, replace(own, executable="/"))
     container = f"{native.name}-{service.name}"
     shared = [step for step in mounts.steps if step.tag == "Copy" and step.value.get("shared")]
     steps = [Tagged("Container", base), *shared, *(step for step in mounts.steps if step not in shared)]
-    native.containers[container] = {"setup": steps, "auto-clean": True}
+    # A base of the project's own vagga.yaml is not layered.
+    native.containers[container] = GeneratedContainer(steps, auto_clean=True, layered=base in native.containers)
     native.labels[container] = service.name
-    if base in native.containers:  # and not in the project's own vagga.yaml
-        native.containers[container]["layered"] = True
 
-    def add_process(name: str, kind: str, overrides: Data, resolved: str, file: str) -> ServiceRecord:
-        header = {"extends": resolved, "kind": kind}
-        text = dump(header | config | (hooks if name == service.name else {}) | secrets.container_options)
-        steps.extend([Tagged("ImageConfig", {"path": resolved} | overrides), Tagged("Text", {file: text})])
+    def add_process(name: str, kind: str, parts: list[ImageConfig], resolved: str, file: str) -> ServiceRecord:
+        config = own if name == service.name else common
+        text = dump(replace(config, extends=resolved, kind=kind, secret_arguments=secrets.encrypted()))
+        options = dict(option for part in (overrides, *parts) for option in as_document(part).value.items())
+        steps.extend([Tagged("ImageConfig", {"path": resolved} | options), Tagged("Text", {file: text})])
         native.images[name] = container
         return ServiceRecord(config=file, architecture=service.target.restricted_to)
 
@@ -266,24 +267,22 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
                 raise ValueError(f"this command needs the name `{name}`; rename that service")
             written = service.extension["before-deploy"]
             command = secrets.hide_command(("x-manor", "before-deploy"), extension_command(written), written)
-            hook = {"command": command, "health-check": NO_HEALTH_CHECK}
         except ValueError as error:
             service.error(("x-manor", "before-deploy"), str(error))
         else:
-            declaration = given({"before-deploy": True, "after": scheduling.awaited_daemons(service, services)})
+            declaration = CommandEntry(before_deploy=True, after=scheduling.awaited_daemons(service, services))
             files = "/config/before-deploy-image.yaml", "/config/before-deploy.yaml"
-            record = add_process(name, "Command", overrides | hook | mounts.before_deploy_options, *files)
-            processes.append(_Process(name, True, record, declaration))
+            hook = ImageConfig(command=command, health_check=NO_HEALTH_CHECK)
+            record = add_process(name, "Command", [hook, mounts.before_deploy_options], *files)
+            processes.append(_Process(name, record, declaration))
     declare = scheduling.declare_command if service.is_command else scheduling.declare_daemon
-    declaration = declare(service, services)
     kind = "Command" if service.is_command else "Daemon"
-    overrides |= mounts.image_options
-    if service.spec.replicas == 0 and not service.spec.command:  # such as a mere base for other images
-        overrides["optional-command"] = True
-    record = add_process(service.name, kind, overrides, "/config/image.yaml", "/config/service.yaml")
+    may_be_mere_base = service.spec.replicas == 0 and not service.spec.command
+    own_options = replace(mounts.image_options, optional_command=may_be_mere_base)
+    record = add_process(service.name, kind, [own_options], "/config/image.yaml", "/config/service.yaml")
     record = replace(record, empty_mounts=mounts.empty, source=image_source(service.project, service.name))
     record = replace(record, max_retries=migration_retries(service))
-    return [*processes, _Process(service.name, service.is_command, record, declaration)]
+    return [*processes, _Process(service.name, record, declare(service, services))]
 
 
 def _container_format(configs: Iterable[ContainerConfig]) -> int:
@@ -291,7 +290,7 @@ def _container_format(configs: Iterable[ContainerConfig]) -> int:
     return CONTAINER_FORMAT if any(config.discard_output for config in configs) else _USUAL_CONTAINER_FORMAT
 
 
-def _add_config(native: CompiledProject, service: Service, config: Data) -> None:
+def _add_config(native: CompiledProject, service: Service, config: ServiceConfig) -> None:
     """Read a service's container config as a node will, and report its problems at their Compose keys."""
     try:
         native.configs[service.name] = _load_generated(config, ContainerConfig)
@@ -309,13 +308,5 @@ def _source_key(path: tuple[str | int, ...]) -> tuple[str, ...]:
     return tuple(_SOURCE_KEYS.get(option, option.replace("-", "_")).split("."))
 
 
-def _load_generated(document: Data, schema: type[Any]) -> Any:
+def _load_generated(document: object, schema: type[Any]) -> Any:
     return load(dump(document).encode(), "generated", schema, LITHOS, warn=lambda _: None).value
-
-
-def _schema_problems(document: Data, schema: type[Any]) -> tuple[Problem, ...]:
-    try:
-        _load_generated(document, schema)
-    except ConfigError as error:
-        return error.problems
-    return ()

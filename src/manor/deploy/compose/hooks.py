@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Literal
 
-from manor.deploy.compose.parser.model import Data
+from msgspec.structs import replace
+
 from manor.deploy.compose.secret_arguments import SecretArguments
 from manor.deploy.compose.service import Service
-from manor.deploy.compose.yaml_output import given
 from manor.host.lithos_files.container import PRE_STOP_TIMEOUT_S, Hook
 
 Stage = Literal["post_start", "pre_stop"]
@@ -46,26 +47,10 @@ def pre_stop_timeout_s(service: Service) -> float:
     return max(PRE_STOP_TIMEOUT_S, service.spec.stop_grace_period or 0) if service.spec.pre_stop else 0
 
 
-def hook_options(service: Service, secrets: SecretArguments) -> Data:
-    """Return the hook options of the lithos container config."""
-
-    def translate(stage: Stage) -> list[Data]:
-        hooks = read_hooks(service, stage)
-        return [_hidden(hook, f"{stage}.{index}", secrets) for index, hook in enumerate(hooks)]
-
-    options = {
-        "post-start": translate("post_start"),
-        "pre-stop": translate("pre_stop"),
-        "pre-stop-timeout": pre_stop_timeout_s(service) or None,
-    }
-    return given(options)
-
-
-def _hidden(hook: Hook, name: str, secrets: SecretArguments) -> Data:
-    options = {
-        "exec": secrets.hide_arguments(name, hook.exec),
-        "user": hook.user or None,
-        "workdir": hook.workdir,
-        "environ": [secrets.hide_word(f"{name}.environment.{index}", text) for index, text in enumerate(hook.environ)],
-    }
-    return given(options)
+def hidden_hooks(service: Service, stage: Stage, secrets: SecretArguments) -> Iterator[Hook]:
+    """Yield the hooks of one stage, with placeholders for their arguments and variables."""
+    for number, hook in enumerate(read_hooks(service, stage)):
+        name = f"{stage}.{number}"
+        command = secrets.hide(name, hook.exec)
+        environ = (secrets.hide_word(f"{name}.environment.{index}", text) for index, text in enumerate(hook.environ))
+        yield replace(hook, exec=command, environ=tuple(environ))

@@ -11,6 +11,7 @@ from manor.config.dialect import MIB
 from manor.config.errors import ManorError
 from manor.config.files import decode_text, read_at_most
 from manor.deploy.compose.build_access import access_options
+from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.compose.image_steps import BUILT_CONTEXTS, DockerfileStep
 from manor.deploy.compose.parser.model import Data, Project
 from manor.deploy.compose.parser.resolve import shown_path
@@ -39,11 +40,11 @@ def project_root(project: Project) -> Path:
     return Path(os.path.commonpath(directories))
 
 
-def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, Data], dict[str, str]]:
+def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, GeneratedContainer], dict[str, str]]:
     """Return one container for each distinct image or build, and the container's name for each service."""
     services = sorted(services, key=lambda service: service.name)
     builders = _builders(services)
-    containers: dict[str, Data] = {}
+    containers: dict[str, GeneratedContainer] = {}
     names = {}
     by_step = dict[str, str]()
     for service in services:
@@ -58,7 +59,7 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
             continue
         step = _pull(service, image, root) if build is None else _Builds(builders, root).step(source)
         name = names[service.name] = by_step.setdefault(repr(step), f"{service.project.name}-{service.name}-base")
-        containers[name] = {"setup": [step], "auto-clean": True}
+        containers[name] = GeneratedContainer([step], auto_clean=True)
     return containers, names
 
 

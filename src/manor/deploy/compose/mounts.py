@@ -16,19 +16,21 @@ from manor.config.dialect import LITHOS
 from manor.config.files import read_at_most
 from manor.deploy.compose.bind_sources import BindSources
 from manor.deploy.compose.binds import EMPTY_DIRECTORY, Binds
+from manor.deploy.compose.generated import EncryptedFile, GeneratedVolume, NamedVolume, TmpfsMount, UnnamedVolume
 from manor.deploy.compose.network_mode import anchor_volume
-from manor.deploy.compose.parser.model import Data, PrivateFile, Project, explain_unreadable
+from manor.deploy.compose.parser.model import PrivateFile, Project, explain_unreadable
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.parser.short_syntax import parse_boolean, parse_bytes
 from manor.deploy.compose.private_modes import find_private
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.deploy.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
-from manor.deploy.compose.yaml_output import Tagged, given
-from manor.host.lithos_files.container import DataVolume
+from manor.deploy.compose.yaml_output import Tagged
+from manor.host.lithos_files.container import DataVolume, ImagePath, RootDir
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.images.attributes import Attributes
 from manor.vagga.steps.image_config import REPLICAS_MAX, VolumePolicy, volume_mount_points
+from manor.vagga.steps.image_overrides import ImageConfig
 
 SECRET_BYTES_MAX: Final = 256 * 1024
 SHM_BYTES: Final = 64 * 2**20  # Docker's default
@@ -84,7 +86,7 @@ class Mounts:
         self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
         self._encrypted_bytes = 0
         self.steps: list[Tagged] = []
-        self.volumes = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
+        self.volumes: dict[str, GeneratedVolume] = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
         binds = Binds(service, root, self._encrypted_file, sources)
         own_targets = [mount.target for mount in service.spec.volumes]
         for index, mount in enumerate(service.spec.volumes):
@@ -106,49 +108,44 @@ class Mounts:
     @property
     def needs_stable_hostname(self) -> bool:
         """Whether its one instance may keep data in a shipped directory, which lithos does not count as state."""
-        options = (volume.value for volume in self.volumes.values() if volume.tag == "Volume")
-        return self._is_single_daemon and any("ship" in option and "read-only" not in option for option in options)
+        return self._is_single_daemon and any(one.ship and not one.read_only for one in self.named_volumes.values())
 
     @property
-    def possible_programs(self) -> list[str]:
+    def named_volumes(self) -> dict[str, DataVolume]:
+        return {one.name: one for one in self.volumes.values() if isinstance(one, DataVolume) and one.name is not None}
+
+    @property
+    def possible_programs(self) -> tuple[str, ...]:
         """The mount points at or below which the service may find its command."""
-        return sorted(target for target, volume in self.volumes.items() if volume.tag not in ("Tmpfs", "RootDir"))
+        return tuple(sorted(path for path, one in self.volumes.items() if not isinstance(one, TmpfsMount | RootDir)))
 
     @property
-    def container_options(self) -> Data:
-        """The rest of the container config that concerns files."""
-        return given(
-            {"writable-root-on-disk": not self._service.spec.read_only or None, "hidden-files": [*GENERATED_FILES]}
-        )
-
-    @property
-    def image_options(self) -> Data:
+    def image_options(self) -> ImageConfig:
         """The options of `!ImageConfig` that say what becomes of the VOLUMEs of the service's own process."""
-        if not keeps_image_volumes(self._service):
-            return {"volumes": self._anonymous, "temporary-volumes": True}
         policy = self._policy
         replicas = None if self._is_single_daemon or policy.prefix is None else policy.replicas
-        return given({"volumes": self._anonymous, "volume-prefix": policy.prefix, "volume-replicas": replicas})
+        options = ImageConfig(volumes=tuple(self._anonymous), temporary_volumes=policy.temporary)
+        return replace(options, volume_prefix=policy.prefix, volume_replicas=replicas)
 
     @property
-    def before_deploy_options(self) -> Data:
+    def before_deploy_options(self) -> ImageConfig:
         """The same for its `before-deploy` command, which must see the service's data.
 
         It cannot while the service has yet to adopt its anonymous volumes: the command would create empty ones first.
         """
         is_adopting = self._service.name in self._service.target.with_anonymous_volumes
-        return self.image_options if "volume-prefix" in self.image_options and not is_adopting else {}
+        return ImageConfig() if self._policy.prefix is None or is_adopting else self.image_options
 
     def data_volumes(self, declared: Iterable[str]) -> dict[str, DataVolume]:
         """Return the `!Volume`s that the service will have, by mount point, if its image declares these VOLUMEs."""
-        of_image = {path: self._policy.mount(path) for path in volume_mount_points([*declared, *self._anonymous])}
-        mounts = {path: Tagged(mount.tag, mount.options) for path, mount in of_image.items()}
-        mounts |= self.volumes | anchor_volume(self._service)
-        return {
-            path: DataVolume(**{key.replace("-", "_"): value for key, value in mount.value.items()})
-            for path, mount in mounts.items()
-            if mount.tag == "Volume"
-        }
+        paths = () if self._policy.temporary else volume_mount_points([*declared, *self._anonymous])
+        mounts = {**{path: self._unnamed(path) for path in paths}, **self.volumes, **anchor_volume(self._service)}
+        return {path: mount for path, mount in mounts.items() if isinstance(mount, DataVolume)}
+
+    def _unnamed(self, path: str) -> UnnamedVolume:
+        """Return the volume that vagga makes of a VOLUME."""
+        options = self._policy.mount(path).options
+        return UnnamedVolume(**{key.replace("-", "_"): value for key, value in options.items()})
 
     @property
     def _is_single_daemon(self) -> bool:
@@ -170,46 +167,40 @@ class Mounts:
 
     def _mount_points_in_source(self) -> Iterator[Tagged]:
         """Yield the steps that add mount points to a directory of the image that is mounted read-only over itself."""
-        sources = [Path(target) for target, volume in self.volumes.items() if volume == Tagged("ImagePath", target)]
+        sources = [Path(target) for target, volume in self.volumes.items() if volume == ImagePath(path=target)]
         binds = (mount for mount in self._service.spec.volumes if mount.type == "bind")
         files = {posixpath.normpath(mount.target) for mount in binds if os.path.isfile(mount.source)}
         for target in sorted({*self.volumes, *self._anonymous}):
             if any(source in Path(target).parents for source in sources):
-                is_file = target in files or (target in self.volumes and self.volumes[target].tag == "SecretFile")
+                is_file = target in files or isinstance(self.volumes.get(target), EncryptedFile)
                 yield Tagged("Text", {target: ""}) if is_file else Tagged("EnsureDir", target)
 
-    def _add(self, target: str, volume: Tagged | None) -> None:
+    def _add(self, target: str, volume: GeneratedVolume | None) -> None:
         if volume is not None:
             self.volumes[posixpath.normpath(target)] = volume
 
-    def _mount(self, path: KeyPath, mount: Mount) -> Tagged | None:
+    def _mount(self, path: KeyPath, mount: Mount) -> GeneratedVolume | None:
         service = self._service
         if mount.type == "tmpfs" and mount.read_only:
             self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
-            return Tagged("ImagePath", EMPTY_DIRECTORY)
+            return ImagePath(path=EMPTY_DIRECTORY)
         if mount.type == "tmpfs":
             return _tmpfs(mount.tmpfs.size, mount.tmpfs.mode)
         if mount.type != "volume":
             service.error(path, f"the mount type `{mount.type}` is not supported; use a named volume")
         subpath = posixpath.normpath(mount.volume.subpath or ".")
-        options: Data = {
-            "read-only": mount.read_only or None,
-            "seed": False if mount.volume.nocopy else None,
-            "subpath": None if subpath == "." else subpath,
-        }
+        target = posixpath.normpath(mount.target)
         if mount.source:
-            return Tagged(
-                "Volume", given({"name": volume_name(service.project, mount.source), "owned": True} | options)
-            )
-        if self._uncovers_build_output(mount):
-            return Tagged("RootDir", {})
-        if not given(options):
-            self._anonymous.append(posixpath.normpath(mount.target))
+            volume: DataVolume = NamedVolume(name=volume_name(service.project, mount.source))
+        elif self._uncovers_build_output(mount):
+            return RootDir()
+        elif mount.read_only or mount.volume.nocopy or subpath != ".":
+            volume = self._unnamed(target)
+        else:
+            self._anonymous.append(target)
             return None
-        if self._policy.prefix is not None:
-            named = self._policy.mount(posixpath.normpath(mount.target)).options
-            options |= {key: value for key, value in named.items() if key != "owned"}
-        return Tagged("Volume", given(options | {"owned": True}))
+        volume = replace(volume, owned=True, read_only=mount.read_only, seed=not mount.volume.nocopy)
+        return volume if subpath == "." else replace(volume, subpath=subpath)
 
     def _uncovers_build_output(self, mount: Mount) -> bool:
         spec = self._service.spec
@@ -217,7 +208,7 @@ class Mounts:
         trees = (Path(other.target) for other in spec.volumes if is_source_tree(spec.build, other))
         return target.name in BUILD_OUTPUTS and any(tree in target.parents for tree in trees)
 
-    def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> Tagged | None:
+    def _encrypted_file(self, path: KeyPath, name: str, file: Path) -> GeneratedVolume | None:
         use = FileUse(source=name)
         if private := self._private(file):
             use = replace(use, mode=private.mode, uid=str(private.uid), gid=str(private.gid))
@@ -240,7 +231,7 @@ class Mounts:
         private = None if project.is_replaced(file) else find_private(project, file).get(".")
         return private and replace(private, mode=private.mode & ~0o222)
 
-    def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> Tagged | None:
+    def _file(self, path: KeyPath, use: FileUse, declared: FileSpec) -> GeneratedVolume | None:
         service = self._service
         name = use.source
         variable = declared.environment
@@ -271,7 +262,7 @@ class Mounts:
             self._service.error(path, f"cannot read {shown_path(file)}: {cause}")
             return None
 
-    def _encrypted(self, path: KeyPath, name: str, content: bytes | None, use: FileUse) -> Tagged | None:
+    def _encrypted(self, path: KeyPath, name: str, content: bytes | None, use: FileUse) -> GeneratedVolume | None:
         if content is None or self._encrypted_bytes > LITHOS.bytes_max:  # that is reported
             return None
         self._encrypted_bytes += len(content)
@@ -281,8 +272,8 @@ class Mounts:
             self._service.error(path, f"`{name}` is larger than 256 KiB; put it in the image")
         # Docker ignores the mode of a `file`, so one that is closed to others belongs to the process's user.
         default = "0" if use.mode & stat.S_IROTH else None
-        options = {"mode": f"0o{use.mode:o}", "user": use.uid or default, "group": use.gid or default}
-        return Tagged("SecretFile", given(options | {"content": self._service.target.encrypt(name, content)}))
+        text = self._service.target.encrypt(name, content)
+        return EncryptedFile(mode=f"0o{use.mode:o}", user=use.uid or default, group=use.gid or default, content=text)
 
 
 def tmpfs_options(service: Service, index: int) -> tuple[int, int]:
@@ -318,11 +309,11 @@ def _tmpfs_owner(service: Service, index: int) -> dict[str, int]:
     return owner
 
 
-def _tmpfs(size: int | None, mode: int | None = None, owner: dict[str, int] | None = None) -> Tagged:
+def _tmpfs(size: int | None, mode: int | None = None, owner: dict[str, int] | None = None) -> TmpfsMount:
     """Return a `!Tmpfs` volume.
 
     A tmpfs that is closed to others and names no owner is the process's: no setuid helper could hand it over.
     """
     mode = mode or TMPFS_MODE
     default_owner = {} if mode & stat.S_IWOTH else {"user": None, "group": None}
-    return Tagged("Tmpfs", {"size": size or TMPFS_BYTES, "mode": f"0o{mode:o}", **(owner or default_owner)})
+    return TmpfsMount(size or TMPFS_BYTES, f"0o{mode:o}", **(owner or default_owner))

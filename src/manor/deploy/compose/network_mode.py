@@ -7,10 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from manor.deploy.compose.parser.model import Data
 from manor.deploy.compose.service import Service
-from manor.deploy.compose.yaml_output import Tagged
 from manor.host.kernel.sysctls import is_network_sysctl
+from manor.host.lithos_files.container import DataVolume
 from manor.model.allowances import Allowances
 
 OWN_NETWORK: Final = (None, "", "bridge", "default", "none")
@@ -87,21 +86,14 @@ def check_on_cluster(service: Service) -> None:
         service.error(_PATH, f"this service must run wherever `{owner.name}` does; give both the same `deploy.mode`")
 
 
-def _group_name(service: Service) -> str:
+def group_name(service: Service) -> str:
     name = network_owner(service).name
     if len(f"{name}.network") > _NAME_LENGTH_MAX:
         name = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
     return f"{name}.network"
 
 
-def namespace_options(service: Service) -> Data:
-    """Return the options of the lithos container config that choose the network namespace."""
-    if is_on_host_network(service):
-        return {"host-network": True}
-    return {"shared-network": _group_name(service)} if shares_network(service) else {}
-
-
-def anchor_volume(service: Service) -> dict[str, Tagged]:
+def anchor_volume(service: Service) -> dict[str, DataVolume]:
     """Return the empty volume that services on one shared network mount, so that the scheduler keeps them together."""
-    options = {"name": _group_name(service), "read-only": True, "seed": False}
-    return {ANCHOR_PATH: Tagged("Volume", options)} if shares_network(service) else {}
+    volume = DataVolume(name=group_name(service), read_only=True, seed=False)
+    return {ANCHOR_PATH: volume} if shares_network(service) else {}

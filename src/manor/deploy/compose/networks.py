@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from manor.deploy.compose.network_mode import check_on_cluster, is_on_host_network, namespace_options, network_owner
-from manor.deploy.compose.parser.model import Data
+from manor.deploy.compose.network_mode import network_owner
 from manor.deploy.compose.service import Service
 from manor.deploy.compose.spec import NetworkSpec, ProjectSpec
 from manor.host.lithos_files.field_types import HOST_GATEWAY, contains
@@ -44,24 +43,14 @@ def extra_hosts(service: Service) -> list[tuple[str, str]]:
     return [entry.partition("=")[::2] for entry in entries]
 
 
-def _addresses_by_name(service: Service) -> dict[str, str | list[str]]:
+def addresses_by_name(service: Service) -> dict[str, str | list[str]]:
     by_name: dict[str, list[str]] = {}
     for name, address in extra_hosts(service):
         by_name.setdefault(name, []).append(address)
     return {name: addresses if addresses[1:] else addresses[0] for name, addresses in by_name.items()}
 
 
-def network_options(service: Service) -> Data:
-    """Return the service's options in a lithos container config."""
-    check_on_cluster(service)
-    if not is_on_host_network(service):
-        _warn_of_closed_ports(service)
-    internal = is_internal(service) or None
-    options = {"networks": network_names(service), "internal": internal, "extra-hosts": _addresses_by_name(service)}
-    return options | namespace_options(service)
-
-
-def _warn_of_closed_ports(service: Service) -> None:
+def warn_of_closed_ports(service: Service) -> None:
     """Warn of each name or address under which the service seems to use a closed port of a node."""
     nodes = () if is_internal(service) else service.target.node_addresses
     for index, entry in enumerate(service.spec.extra_hosts):

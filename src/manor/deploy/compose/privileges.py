@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from manor.deploy.compose.parser.model import Data
 from manor.deploy.compose.service import Service
 from manor.lithos.validation.capabilities import INEFFECTIVE, USEFUL_EXTRAS, explain_no_effect
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
@@ -15,16 +14,7 @@ NO_NEW_PRIVILEGES: Final = re.compile("no-new-privileges(?:[:=](.*))?")
 _FALSE: Final = ("0", "f", "false")  # as Docker reads a boolean
 
 
-def privilege_options(service: Service) -> Data:
-    """Return the capability and set-id options of the lithos container config."""
-    return {
-        "drop-capabilities": _names(service.spec.cap_drop),
-        "add-capabilities": _added_capabilities(service),
-        "set-id": _uses_set_id(service) or None,
-    }
-
-
-def _uses_set_id(service: Service) -> bool:
+def uses_set_id(service: Service) -> bool:
     """Return whether set-id bits take effect in the container.
 
     False if the sandbox forbids it, so that allowing it changes the config and the next deployment applies it.
@@ -41,12 +31,12 @@ def _uses_set_id(service: Service) -> bool:
     return False
 
 
-def _added_capabilities(service: Service) -> list[str]:
+def added_capabilities(service: Service) -> list[str]:
     """Return the capabilities to add.
 
     One without an effect needs no allowance, and is left out unless the sandbox has it anyway.
     """
-    names = _names(service.spec.cap_add)
+    names = bare_capabilities(service.spec.cap_add)
     for name in dict.fromkeys(names):
         if name == "NET_ADMIN":
             # A service may go on without its firewall or VPN. The lack of another capability only makes it fail.
@@ -56,12 +46,12 @@ def _added_capabilities(service: Service) -> list[str]:
     if "ALL" in names:
         extras = sorted(USEFUL_EXTRAS)
         service.warn(("cap_add",), f"ALL adds only {' and '.join(extras)}, as the others have no effect; name those")
-        names = sorted({*OWN_ROOT_CAPABILITIES, *extras} - set(_names(service.spec.cap_drop)))
+        names = sorted({*OWN_ROOT_CAPABILITIES, *extras} - set(bare_capabilities(service.spec.cap_drop)))
     if needed := tuple(sorted(USEFUL_EXTRAS.intersection(names))):
         service.require_allowance(("cap_add",), f"adding {', '.join(needed)}", Allowances(capabilities=needed))
     allowed = service.target.allowances or Allowances()
     return [name for name in names if name not in INEFFECTIVE or name in allowed.capabilities]
 
 
-def _names(capabilities: list[str]) -> list[str]:
+def bare_capabilities(capabilities: list[str]) -> list[str]:
     return [name.upper().removeprefix("CAP_") for name in capabilities]

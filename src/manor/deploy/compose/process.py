@@ -8,14 +8,13 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from manor.deploy.compose.parser.model import Data
+from manor.deploy.compose.generated import StatedStartRules
 from manor.deploy.compose.service import Service
-from manor.deploy.compose.yaml_output import given
 from manor.host.kernel.sysctls import sysctl_problem
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.model.network.service_map import HOST_NAME
 from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
-from manor.vagga.steps.image_probes import OTHER_PORTS_MAX
+from manor.vagga.steps.image_probes import OTHER_PORTS_MAX, StartRules
 
 HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
@@ -87,35 +86,7 @@ def sysctls(service: Service) -> dict[str, str]:
     return accepted
 
 
-def process_options(service: Service) -> Data:
-    """Return the options of the lithos container config for the host name, PID 1, sysctls and restarts."""
-    stated = hostname(service)
-    default = default_hostname(service)
-    _check_process(service)
-    options: Data = {
-        "hostname": stated or default,
-        "unique-hostname": stated is None or None,
-        "stateful-hostname": service.target.kept_hostnames.get(service.name, None if stated else default),
-        "pid-1": True,
-        "init": service.spec.init or None,
-        "kill-if-unhandled": service.spec.stop_grace_period is None or None,
-        "sysctls": sysctls(service),
-    }
-    policy = policy_on_cluster(service)
-    if not service.is_command:
-        options |= {
-            "restart": policy.condition,
-            "restart-limit": policy.limit,
-            "depends-on": sorted(
-                name
-                for name, dependency in service.spec.depends_on.items()
-                if dependency.condition == "service_healthy"
-            ),
-        }
-    return given(options)
-
-
-def _check_process(service: Service) -> None:
+def check_process(service: Service) -> None:
     """Check the host name, stop signal and ids, whose problems would otherwise show only after the build."""
     spec = service.spec
     if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):  # it is an alias too
@@ -127,18 +98,17 @@ def _check_process(service: Service) -> None:
             service.error((key,), f"a container has no such id; write one below {OWN_IDS_COUNT}")
 
 
-def start_rules(service: Service, ports: Sequence[str]) -> Data:
+def start_rules(service: Service, ports: Sequence[str]) -> StartRules:
     """Return `start-rules` of `!ImageConfig`. `ports` are those that the file names, such as `80/tcp`."""
     tcp_ports = [int(number) for port in ports if (number := port.removesuffix("/tcp")).isdecimal()]
     has_volume = any(mount.type != "tmpfs" and not mount.read_only for mount in service.spec.volumes)
     port_wait = WORKER_PORT_WAIT_S if _may_be_worker(service) else SERVER_PORT_WAIT_S
-    rules = {
-        "patient": has_volume or policy_on_cluster(service).condition == "no",
-        "port-wait": None if _takes_outside_traffic(service) else port_wait,
-        "other-ports": None if service.has_domains else tcp_ports[1 : 1 + OTHER_PORTS_MAX],
-        "interval-max": None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
-    }
-    return given(rules)
+    return StatedStartRules(
+        patient=has_volume or policy_on_cluster(service).condition == "no",
+        port_wait=None if _takes_outside_traffic(service) else port_wait,
+        other_ports=() if service.has_domains else tuple(tcp_ports[1 : 1 + OTHER_PORTS_MAX]),
+        interval_max=None if "service_healthy" in service.awaited_as else UNAWAITED_INTERVAL_MAX_S,
+    )
 
 
 def policy_on_cluster(service: Service) -> RestartPolicy:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from manor.deploy.compose import ports
 from manor.deploy.compose.container import extension_command
 from manor.deploy.compose.extension import VolumeExtension, keys_of
+from manor.deploy.compose.generated import CommandEntry, DaemonEntry, UpdateEntry
 from manor.deploy.compose.hooks import pre_stop_timeout_s
 from manor.deploy.compose.mounts import volume_name
 from manor.deploy.compose.network_mode import is_on_host_network, network_owner, shares_network
@@ -19,32 +20,31 @@ from manor.deploy.compose.parser.model import Data, Diagnostics, Project
 from manor.deploy.compose.parser.short_syntax import parse_boolean
 from manor.deploy.compose.routes import as_written
 from manor.deploy.compose.service import Service, Target
-from manor.deploy.compose.yaml_output import given
+from manor.model.declaration import Placement, Resources, Step
 
 CPU_TARGET: Final = 0.7  # of an instance's CPU limit, or of one core
 UP_TIMEOUT_S: Final = 120
 _NETWORK_FILESYSTEMS: Final = ("nfs", "nfs4", "cifs", "smb3")  # none has id-mapped mounts
 
 
-def declare_daemon(service: Service, services: Mapping[str, Service]) -> Data:
+def declare_daemon(service: Service, services: Mapping[str, Service]) -> DaemonEntry:
     reserved = service.spec.reservations
     has_fixed_ports = is_on_host_network(service) or shares_network(service)  # a second instance could not bind them
-    options = {
-        "instances": _instances(service),
-        "after": awaited_daemons(service, services),
-        "placement": declare_placement(service),
-        "resources": given({"cpu": reserved.cpus, "memory": reserved.memory}),
-        "update-order": "stop-first" if has_fixed_ports else service.spec.deploy.update_config.order,
-        "aliases": ports.aliases(service),
-        "networks": network_names(service),
-        "publish": ports.published_ports(service),
-        "domains": ports.domains(service),
-        "routes": [as_written(route) for route in ports.routes(service).values()],
-    }
-    return given(options)
+    return DaemonEntry(
+        instances=_instances(service),
+        after=awaited_daemons(service, services),
+        placement=declare_placement(service),
+        resources=Resources(cpu=reserved.cpus, memory=reserved.memory),
+        update_order="stop-first" if has_fixed_ports else service.spec.deploy.update_config.order,
+        aliases=ports.aliases(service),
+        networks=network_names(service),
+        publish=ports.published_ports(service),
+        domains=ports.domains(service),
+        routes=[as_written(route) for route in ports.routes(service).values()],
+    )
 
 
-def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
+def declare_command(service: Service, services: Mapping[str, Service]) -> CommandEntry:
     if service.spec.ports:
         service.warn(("ports",), f"`ports` is ignored for `{service.name}`, which runs to completion")
     if service.spec.replicas not in (None, 1):
@@ -56,14 +56,13 @@ def declare_command(service: Service, services: Mapping[str, Service]) -> Data:
     for key in service.extension.keys() & {"domains", "routes", "autoscale"}:
         service.error(("x-manor", key), f"`{service.name}` runs to completion and cannot have `{key}`; remove it")
     _warn_if_optional(service, services)
-    options = {
-        "schedule": service.extension.get("schedule"),
-        "timezone": (service.spec.environment.get("TZ") or None) if "schedule" in service.extension else None,
-        "on": "each" if service.spec.deploy.mode in ("global", "global-job") else None,
-        "before-deploy": service.runs_before_deploy or None,
-        "after": awaited_daemons(service, services) if service.runs_before_deploy else None,
-    }
-    return given(options)
+    return CommandEntry(
+        schedule=service.extension.get("schedule"),
+        timezone=(service.spec.environment.get("TZ") or None) if "schedule" in service.extension else None,
+        on="each" if service.spec.deploy.mode in ("global", "global-job") else "one",
+        before_deploy=service.runs_before_deploy,
+        after=awaited_daemons(service, services) if service.runs_before_deploy else (),
+    )
 
 
 def _warn_if_optional(job: Service, services: Mapping[str, Service]) -> None:
@@ -90,7 +89,7 @@ def only_started_daemons(service: Service, services: Mapping[str, Service]) -> l
     return [name for name in without_hooks if dependencies[name].condition == "service_started"]
 
 
-def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
+def declare_update(services: Iterable[Service], commands: list[str]) -> UpdateEntry:
     """Return the role's `update` section.
 
     A project updates as a whole, so the most cautious `update_config` applies. `commands` run first, in order.
@@ -101,19 +100,18 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> Data:
         if update.failure_action not in (None, "rollback", "pause"):
             path = ("deploy", "update_config", "failure_action")
             service.warn(path, "a failed update rolls back instead; write `rollback` or `pause`")
-    min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0) or None
+    min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0)
     batches = [update.parallelism for update in updates]
     slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)
     slowest += 2 * max((service.spec.stop_grace_period or 0 for service in services), default=0)  # to drain, then exit
     slowest += max(map(pre_stop_timeout_s, services), default=0)
-    options = {
-        "steps": [{"run": name} for name in commands],
-        "batch": min(filter(None, batches), default="100%" if 0 in batches else None),
-        "min-age": min_age,
-        "up-timeout": round(UP_TIMEOUT_S + slowest + (min_age or 0)),
-        "on-failure": "pause" if any(update.failure_action == "pause" for update in updates) else None,
-    }
-    return given(options)
+    return UpdateEntry(
+        steps=[Step(run=name) for name in commands],
+        batch=min(filter(None, batches), default="100%" if 0 in batches else None),
+        min_age=min_age,
+        up_timeout=round(UP_TIMEOUT_S + slowest + min_age),
+        on_failure="pause" if any(update.failure_action == "pause" for update in updates) else "rollback",
+    )
 
 
 def is_paced_by_readiness(service: Service) -> bool:
@@ -231,11 +229,8 @@ def placement_rules(service: Service) -> list[str]:
     return require
 
 
-def declare_placement(service: Service) -> Data:
+def declare_placement(service: Service) -> Placement:
     placement = service.spec.deploy.placement
-    require = placement_rules(service)
-    spread = [
-        preference.spread.removeprefix("node.labels.") for preference in placement.preferences if preference.spread
-    ]
+    spread = [one.spread.removeprefix("node.labels.") for one in placement.preferences if one.spread]
     per_node = 1 if is_on_host_network(service) else placement.max_replicas_per_node or None
-    return given({"require": require, "spread": spread and [*spread, "host"], "max-per-node": per_node})
+    return Placement(require=tuple(placement_rules(service)), spread=(*spread, "host"), max_per_node=per_node)

@@ -11,11 +11,14 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from manor.deploy.compose.container import extension_command
 from manor.deploy.compose.mounts import volume_name
 from manor.deploy.compose.parser.model import Data, Located, Project
 from manor.deploy.compose.service import KeyPath, Service
 from manor.lithos.instance.secret_arguments import placeholder
+from manor.vagga.steps.image_overrides import ImageConfig
 
 BACKUP_COMMANDS: Final = {"command": "backup", "restore": "restore"}  # option -> the name in its placeholders
 
@@ -33,25 +36,21 @@ class SecretArguments:
                 for option in BACKUP_COMMANDS:
                     self._values |= _hide_backup_command(service.project, key, option)[1]
 
-    @property
-    def container_options(self) -> Data:
-        encrypt = self._service.target.encrypt  # lithos strips one trailing newline
+    def encrypted(self) -> dict[str, str]:
+        """Return the ciphertexts of the hidden words. lithos strips one trailing newline from each."""
+        encrypt = self._service.target.encrypt
         hidden = {name: encrypt(placeholder(name), os.fsencode(f"{word}\n")) for name, word in self._values.items()}
-        return {"secret-arguments": dict(sorted(hidden.items()))} if hidden else {}
+        return dict(sorted(hidden.items()))
 
-    def hide_in_overrides(self, overrides: Data) -> Data:
+    def hide_in_overrides(self, overrides: ImageConfig) -> ImageConfig:
         """Return the options of `!ImageConfig` with placeholders."""
-        hidden = dict(overrides)
-        if entrypoint := overrides.get("entrypoint"):
-            hidden["entrypoint"] = self._hide("entrypoint", entrypoint, 1)
-        if command := overrides.get("command"):
-            hidden["command"] = self.hide_command(("command",), command)
-        if test := overrides.get("health-check", {}).get("test"):
-            test = self._hide("healthcheck", test, 2 if test[0] == "CMD" else 1)
-            hidden["health-check"] = overrides["health-check"] | {"test": test}
-        return hidden
+        entrypoint = overrides.entrypoint and self.hide("entrypoint", overrides.entrypoint)
+        command = overrides.command and self.hide_command(("command",), overrides.command)
+        check = overrides.health_check
+        check = replace(check, test=self.hide("healthcheck", check.test, 2 if check.test[:1] == ("CMD",) else 1))
+        return replace(overrides, entrypoint=entrypoint, command=command, health_check=check)
 
-    def hide_command(self, path: KeyPath, words: Sequence[str], source: Any = None) -> list[str]:
+    def hide_command(self, path: KeyPath, words: Sequence[str], source: Any = None) -> tuple[str, ...]:
         """Hide what follows the entrypoint. `source` is the string that the words were split from."""
         entrypoint = self._service.spec.entrypoint
         may_be_program = not entrypoint and (entrypoint is not None or re.fullmatch(r"[\w./+][\w./+-]*", words[0]))
@@ -59,20 +58,17 @@ class SecretArguments:
             remedy = "if it is a secret, set `entrypoint` too"
             cause = "the command starts with a variable, which is stored unencrypted because it may name the program"
             self._service.warn(path, f"{cause}; {remedy}")
-        return self._hide(str(path[-1]), words, 1 if may_be_program else 0, source)
-
-    def hide_arguments(self, name: str, command: Sequence[str]) -> list[str]:
-        return self._hide(name, command, 1)
+        return self.hide(str(path[-1]), words, 1 if may_be_program else 0, source)
 
     def hide_word(self, name: str, word: str) -> str:
         """Return a placeholder for a word, even if no variable went into it."""
         self._values[name] = word
         return placeholder(name)
 
-    def _hide(self, name: str, words: Sequence[str], start: int, source: Any = None) -> list[str]:
+    def hide(self, name: str, words: Sequence[str], start: int = 1, source: Any = None) -> tuple[str, ...]:
         shown, values = _hide_words(name, words, start, source)
         self._values |= values
-        return shown
+        return tuple(shown)
 
 
 def hide_in_backups(project: Project, backups: Data) -> Data:

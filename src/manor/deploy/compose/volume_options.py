@@ -5,15 +5,15 @@ from __future__ import annotations
 from typing import Any, Final
 
 from manor.deploy.compose.mounts import volume_name
-from manor.deploy.compose.parser.model import Data, Diagnostics, Project
+from manor.deploy.compose.parser.model import Diagnostics, Project
 from manor.deploy.compose.parser.short_syntax import parse_boolean, parse_bytes
-from manor.deploy.compose.yaml_output import given
+from manor.model.declaration import VolumeOptions
 from manor.model.volumes.replication import SIZE_MAX, SIZE_MIN
 
 _MIB: Final = 1 << 20
 
 
-def declare_replication(project: Project, diagnostics: Diagnostics) -> Data:
+def declare_replication(project: Project, diagnostics: Diagnostics) -> dict[str, VolumeOptions]:
     """Return the role's `volumes`. One that no service mounts is left out."""
     declared = {}
     for key, volume in project.spec.volumes.items():
@@ -40,7 +40,7 @@ def declare_replication(project: Project, diagnostics: Diagnostics) -> Data:
             diagnostics.error(project.at("volumes", key, "x-manor", option), str(error))
             continue
         if mounting:
-            declared[volume_name(project, key)] = {"replicated": is_replicated} | given({"size": size})
+            declared[volume_name(project, key)] = VolumeOptions(replicated=is_replicated, size=size)
     return declared
 
 

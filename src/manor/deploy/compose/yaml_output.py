@@ -6,7 +6,9 @@ import io
 from typing import Any
 
 import yaml
-from msgspec import Struct
+from msgspec import NODEFAULT, Struct
+
+from manor.host.lithos_files.container import ImagePath, Readonly
 
 
 class Tagged(Struct, frozen=True):
@@ -19,6 +21,25 @@ class Tagged(Struct, frozen=True):
 def given(options: dict[str, Any]) -> dict[str, Any]:
     """Leave out options that are None or an empty collection."""
     return {name: value for name, value in options.items() if value not in (None, [], {})}
+
+
+def as_document(value: Any) -> Any:
+    """Return structs as the loader reads them: with dashes and tags, and without options that are default or empty."""
+    if isinstance(value, dict):
+        return {key: as_document(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [as_document(item) for item in value]
+    if isinstance(value, Tagged) or not isinstance(value, Struct):
+        return value
+    defaults = dict(zip(reversed(value.__struct_fields__), reversed(value.__struct_defaults__), strict=False))
+    options = {}
+    for name in dict.fromkeys(getattr(value, "key_order", ()) + value.__struct_fields__):
+        item, default = getattr(value, name), defaults.get(name, NODEFAULT)
+        if default is NODEFAULT or item not in (default, [], {}):
+            options[name.replace("_", "-")] = as_document(item)
+    if (tag := value.__struct_config__.tag) is None:
+        return options
+    return Tagged(str(tag), value.path if isinstance(value, ImagePath | Readonly) else options)
 
 
 def dump(document: Any) -> str:
@@ -43,6 +64,8 @@ class _Dumper(yaml.SafeDumper):
             node = self.represent_data(data.value)
             node.tag = f"!{data.tag}"
             return node
+        if isinstance(data, Struct):
+            return self.represent_data(as_document(data))
         if isinstance(data, str):
             style = None
             if not data.replace("\n", "").isprintable():

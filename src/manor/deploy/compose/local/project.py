@@ -58,7 +58,7 @@ from manor.deploy.compose.parser.readers import suggest
 from manor.deploy.compose.process import default_hostname, hostname, restart_policy, sysctls
 from manor.deploy.compose.service import Service, Target
 from manor.deploy.compose.support import check_keys
-from manor.deploy.compose.yaml_output import Tagged, dump
+from manor.deploy.compose.yaml_output import dump
 from manor.host.container.plan import USUAL_CAPABILITIES, capability_mask
 from manor.host.kernel.files import remove_tree
 from manor.host.kernel.sysctls import sysctl_path
@@ -358,7 +358,7 @@ def _load_images(
     known_errors = len(diagnostics.errors)
     containers, names = base_containers(all_services, root)
     for service in (service for service in services if names[service.name] in containers):
-        step = containers[names[service.name]]["setup"][0]
+        step = containers[names[service.name]].setup[0]
         if tags is not None and (pins := sorted(tags.pins(service, step))):
             step.value["pins"] = msgspec.to_builtins(pins)
     if len(diagnostics.errors) > known_errors:
@@ -379,7 +379,7 @@ def _plan(
 ) -> Iterator[Process]:
     """Yield the service's process, after that of its `before-deploy` command."""
     state = image.meta().state
-    step = dump(Tagged("ImageConfig", image_overrides(service)))
+    step = dump(image_overrides(service))
     overrides = load(step.encode(), service.project.file, ImageConfig, VAGGA).value
     config = overrides.applied_to(state.image_config, state.environ)
     if not config.command():

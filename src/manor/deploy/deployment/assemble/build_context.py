@@ -13,8 +13,8 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.files import decode_text
+from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.compose.image_steps import DockerfileStep, image_sources
-from manor.deploy.compose.parser.model import Data
 from manor.images.build_protocol import File
 from manor.images.layers import LAYER_FILE
 from manor.vagga.inputs.context_modes import kept_mode
@@ -60,7 +60,7 @@ class BuildContext:
     def __init__(
         self,
         root: Path,
-        containers: Mapping[str, Data],
+        containers: Mapping[str, GeneratedContainer],
         private: frozenset[Path] = frozenset(),
         architecture: str | None = None,
     ) -> None:
@@ -68,7 +68,7 @@ class BuildContext:
         self.files: dict[str, File] = {}
         self.modes: dict[str, int] = {}
         self.registries: set[str] = set()
-        for step in (step for container in containers.values() for step in container["setup"]):
+        for step in (step for container in containers.values() for step in container.setup):
             for source in image_sources(step, root, architecture) if step.tag in ("Image", "Dockerfile") else ():
                 self._add_image(source.reference)
             if step.tag == "Dockerfile":

@@ -13,9 +13,10 @@ import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from manor.config.findings import warning_line
+from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.deployment.assemble.build_progress import BuildProgress
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.options import DeployOptions
@@ -85,7 +86,7 @@ class BuildOutput:
             self.progress.show(line, Activity.parse(line, self._labels))
 
 
-def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool:
+def needs_node(containers: Mapping[str, GeneratedContainer], option: str | None = None) -> bool:
     """Return whether a node builds a Compose project's generated containers. `option` is `--builder`.
 
     Raises DeployFailed if the requested builder cannot work on this operating system.
@@ -94,7 +95,7 @@ def needs_node(containers: Mapping[str, Any], option: str | None = None) -> bool
     if builder in LOCAL_BUILDERS and sys.platform != "linux":
         setting = f"--builder {builder}" if option else f"{VARIABLE}={builder}"
         raise DeployFailed(f"`{setting}` works only on Linux; leave it out to build on a node")
-    steps = {container["setup"][0].tag for container in containers.values()}
+    steps = {container.setup[0].tag for container in containers.values()}
     programs: tuple[str, ...] = ()
     if "Dockerfile" in steps:
         programs = ("buildah", "skopeo")

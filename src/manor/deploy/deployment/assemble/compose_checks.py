@@ -102,10 +102,10 @@ def describe_unplaceable(connection: Connection, project: Project, native: Compi
     present = fetch_role(connection, native.name)
     if present.is_in_roles_file:
         return []
-    hosts = {}
-    for service, mounts in native.mounts.items():
-        names = (volume.value.get("name") for volume in mounts.volumes.values() if volume.tag == "Volume")
-        hosts[service] = {present.volumes[name] for name in names if name in present.volumes}
+    hosts = {
+        service: {present.volumes[name] for name in mounts.named_volumes if name in present.volumes}
+        for service, mounts in native.mounts.items()
+    }
     return [
         f"{project.at('services', service, *COMPOSE_KEYS[obstacle.option])}: {service}: {obstacle.text}"
         for service, obstacle in find_obstacles(connection, native.name, native.spec.role or {}, hosts)

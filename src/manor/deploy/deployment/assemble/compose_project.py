@@ -222,7 +222,7 @@ def _add_image_volumes(compiled: Compilation) -> ExpectedVolumes:
     for daemon in native.spec.daemons:
         for volume in expected.get(daemon, {}).values():
             for name in () if volume.ship else volume.names:
-                native.volumes.setdefault(name, {})
+                native.volumes.setdefault(name, volume)
     return expected
 
 

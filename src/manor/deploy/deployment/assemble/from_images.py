@@ -53,7 +53,7 @@ def attach_images(project: Project, compiled: CompiledProject, role: ProjectRole
     release = _with_host_readers(release)
     services = release.spec.services
     mounted = {
-        services[name].image: mounted_paths(compiled.containers[container]["setup"], compiled.root)
+        services[name].image: mounted_paths(compiled.containers[container].setup, compiled.root)
         for name, container in compiled.images.items()
     }
     return dataclasses.replace(release, compose=project, mounted=mounted)

@@ -40,7 +40,7 @@ class ImagePins:
         self._builder_architecture = builder_architecture
         self._native = native
         self._cache = cache
-        bases = {process: native.containers[name]["setup"][0].value for process, name in native.images.items()}
+        bases = {process: native.containers[name].setup[0].value for process, name in native.images.items()}
         self._base_of = {process: base for process, base in bases.items() if base in native.containers}
         self._references = {
             base: {source.reference for source in image_sources(self._step(base), native.root, builder_architecture)}
@@ -104,7 +104,7 @@ class ImagePins:
         return release.with_spec(release.spec.map_services(lambda name, _: services[name])), moved
 
     def _step(self, base: str) -> Tagged:
-        step: Tagged = self._native.containers[base]["setup"][0]
+        step: Tagged = self._native.containers[base].setup[0]
         return step
 
     def _choose(self, base: str, recorded: Mapping[str, list[PulledImage]]) -> _ByTag:

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.compose.image_steps import DockerfileStep
-from manor.deploy.compose.parser.model import Data
 from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.platforms import skopeo_options
 from manor.vagga.image_store.runtime_config import RuntimeConfig
@@ -38,7 +38,7 @@ class _ImageDocument(msgspec.Struct):
 
 
 def find_image_volumes(
-    containers: Mapping[str, Data], root: Path, cache: Path, *, refresh: bool = False
+    containers: Mapping[str, GeneratedContainer], root: Path, cache: Path, *, refresh: bool = False
 ) -> dict[str, set[str]]:
     """Return the mount points by container, as far as they can be known. `containers` are those of vagga.yaml."""
     recipes = {name: _recipe(containers, name, root) for name in containers}
@@ -56,10 +56,10 @@ def find_image_volumes(
     return {name: {*recipe.added, *(known[keys[recipe]] if recipe.base else ())} for name, recipe in recipes.items()}
 
 
-def _recipe(containers: Mapping[str, Data], name: str, root: Path) -> _Recipe:
+def _recipe(containers: Mapping[str, GeneratedContainer], name: str, root: Path) -> _Recipe:
     if name not in containers:  # it is in the project's own vagga.yaml
         return _Recipe()
-    step = containers[name]["setup"][0]
+    step = containers[name].setup[0]
     if step.tag == "Container":
         return _recipe(containers, step.value, root)
     if step.tag == "Image":

@@ -128,7 +128,7 @@ class NodeBuild:
         logins = {registry: login for registry in context.registries if (login := find_login(registry))}
         credentials = protocol.Credentials(auth_file_text(logins), os.environ.get(VARIABLE, ""), context.private_files)
         containers = {
-            name: {**container, "setup": [self._step_for_node(step) for step in container["setup"]]}
+            name: msgspec.structs.replace(container, setup=[self._step_for_node(step) for step in container.setup])
             for name, container in compose.native.containers.items()
         }
         sealed = pyrage.encrypt(msgspec.msgpack.encode(credentials), [recipient])

@@ -22,7 +22,7 @@ def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) 
     for name, service in project.spec.services.items():
         if name not in native.images:
             continue
-        base = native.containers[native.images[name]]["setup"][0].value
+        base = native.containers[native.images[name]].setup[0].value
         root = (find_store(native.root) / base).resolve()
         if not root.is_dir():
             continue
