@@ -7,4 +7,5 @@ volumes/       a volume's directory, and what a node records about it
 databases/     one file for each database engine
 ceph/          Ceph's daemons and pool
 shell/         the scripts that run on nodes and in containers
+journal.py     logging for systemd services
 """

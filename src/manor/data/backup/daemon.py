@@ -14,7 +14,6 @@ from manor.data.backup.continuous import maintenance, service
 from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.drill_lock import volumes_being_read
 from manor.data.backup.due import RETRY_AFTER_MS
-from manor.data.backup.journal import logging_errors
 from manor.data.backup.leader_contact import is_cut_off
 from manor.data.backup.model import BackupFailed, failure_of, has_passed, is_future
 from manor.data.backup.node import Node, now_ms
@@ -22,6 +21,7 @@ from manor.data.backup.pending_swap import is_being_replaced
 from manor.data.backup.restore_points import publish_point
 from manor.data.backup.stored_env import EnvUploads
 from manor.data.backup.take import apply_retention, back_up
+from manor.host.journal import log, log_to_journal, logging_errors
 from manor.model.backup_status import LATE_AFTER_MS, BackupFailure
 from manor.model.cron import last_due, next_due
 from manor.model.schedule_parts import Schedule
@@ -98,7 +98,8 @@ def take_due_backups(node: Node) -> None:
             if backup is not None and not is_being_replaced(node, key):
                 node.update_status(key, followed=backup.followed)
                 try:
-                    print(f"{key}: saved as {back_up(node, key, backup.set_id).id[:8]}", flush=True)
+                    snapshot = back_up(node, key, backup.set_id)
+                    log.info("%s: saved as %s", key, snapshot.id[:8])
                 except BackupFailed as error:
                     if error.cause == "full":  # or a shorter retention could never free space
                         expiring.append(key)
@@ -179,7 +180,8 @@ def run_due_drill(node: Node) -> None:
     """Run one drill that is due."""
     if (key := _due_drill(node)) is not None:
         with logging_errors(key):
-            print(f"{key}: drill: {drill.run_drill(node, key).text}", flush=True)
+            result = drill.run_drill(node, key)
+            log.info("%s: drill: %s", key, result.text)
 
 
 class _Drills:
@@ -260,6 +262,7 @@ TASKS: Final[tuple[Callable[[Node], None], ...]] = (
 
 
 def main() -> None:
+    log_to_journal()
     node = Node()
     while node.config_file.exists():
         for task in TASKS:

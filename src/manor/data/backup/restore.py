@@ -21,12 +21,12 @@ from manor.data.backup.continuous.replay import fetch_wal, install_wal, wal_byte
 from manor.data.backup.continuous.replication_slots import drop_slots
 from manor.data.backup.continuous.unlogged_files import install_settings
 from manor.data.backup.drill_lock import end_drills, without_drill
-from manor.data.backup.journal import logging_errors
 from manor.data.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.sparse_files import download, plan_download
 from manor.data.backup.staged_server import prepare_database
 from manor.data.backup.timelines import DataDirectory
+from manor.host.journal import logging_errors
 from manor.host.kernel.files import remove_tree, write_whole
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.volumes.attached import RUNTIME_DIRECTORY

@@ -6,7 +6,6 @@ Only restic encrypts it, so the recovery key is enough to read it. Older backups
 from __future__ import annotations
 
 import hashlib
-import sys
 from functools import partial
 from pathlib import Path
 from typing import IO, Final
@@ -16,6 +15,7 @@ import msgspec
 from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.node import Node
 from manor.data.backup.restic import Listed
+from manor.host.journal import log
 from manor.host.kernel.files import write_all
 from manor.http.trust.keys import ClusterKeys
 from manor.model.stored_env import EnvBackup, ProjectEnv
@@ -38,7 +38,7 @@ class EnvUploads:
             if outcome.failure is not None:
                 self._uploaded = None
                 self._job.wait_for(_RETRY_S)
-                print(f"<3>the variables are not backed up: {outcome.failure.text}", file=sys.stderr, flush=True)
+                log.error("the variables are not backed up: %s", outcome.failure.text)
             node.publish_env_failure(outcome.failure)
         if self._job.is_due and _env_file(node).exists():
             present = _env_file(node).stat().st_mtime_ns, node.config().repository_identity

@@ -5,7 +5,6 @@ A restart leaves the volumes mounted, and the next process adopts them. SIGTERM 
 
 from __future__ import annotations
 
-import logging
 import signal
 import threading
 import time
@@ -19,6 +18,7 @@ from manor.data.storage.holder import Holder
 from manor.data.storage.observer import Observer
 from manor.host.ceph.config import read_config
 from manor.host.ceph.pool import Pool
+from manor.host.journal import log, log_to_journal
 from manor.host.kernel.files import write_whole
 from manor.host.kernel.threads import preload_msgspec_types
 from manor.host.volumes.attached import STATUS_FILE, StorageStatus
@@ -26,8 +26,6 @@ from manor.host.volumes.presence import read_own_volumes
 from manor.lithos.process_config import DEFAULT_MASTER_CONFIG
 from manor.model.volumes.replication import StorageReport, volume_of
 from manor.verwalter.volume_files import find_current_local_volume, own_volumes_file
-
-log = logging.getLogger(__name__)
 
 _TICK_S: Final = 0.5
 
@@ -99,7 +97,7 @@ def _crash(failure: threading.ExceptHookArgs) -> None:
 
 
 def main() -> None:
-    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    log_to_journal()
     if (config := read_config()) is None:
         return
     threading.excepthook = _crash

@@ -6,7 +6,6 @@ It has its own thread, because any step blocks while Ceph does not respond.
 from __future__ import annotations
 
 import contextlib
-import logging
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,14 +20,13 @@ from manor.data.storage.conversion import Conversion, discard_copy_out, end_firs
 from manor.data.storage.file_system_check import ImageDamaged
 from manor.host.ceph.pool import Pool
 from manor.host.ceph.programs import StorageError
+from manor.host.journal import log
 from manor.host.volumes.attached import attached_path
 from manor.host.volumes.disk.sealed_copy import SealedCopy
 from manor.host.volumes.disk.volume import Volume
 from manor.model.volumes.coordinator import STOP_WITHIN_MS
 from manor.model.volumes.damage import Damage
 from manor.model.volumes.replication import Assignment, HeldVolume, Stage, describe_earlier_image, volume_of
-
-log = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.25
 _RETRY_S: Final = 2.0

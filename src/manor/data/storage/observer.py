@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from typing import Final
 
@@ -13,9 +12,8 @@ from manor.host.ceph.firewall import apply_firewall
 from manor.host.ceph.health import StallWatch, judge_pool
 from manor.host.ceph.pool import Pool
 from manor.host.ceph.programs import StorageError
+from manor.host.journal import log
 from manor.model.volumes.replication import PoolHealth
-
-log = logging.getLogger(__name__)
 
 _OBSERVE_EVERY_S: Final = 10.0
 _OBSERVE_DEGRADED_EVERY_S: Final = 4.0  # a failover may be waiting for it

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from manor.data.transfer.order import Order
+from manor.host.journal import log_to_journal
 from manor.host.kernel.files import write_whole
 from manor.host.volumes import WORKERS_DIRECTORY
 
@@ -60,4 +61,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
+    log_to_journal()
     main()

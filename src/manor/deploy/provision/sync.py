@@ -18,6 +18,7 @@ from manor.deploy.provision.node_store import NodeStore
 from manor.deploy.provision.record import Record, merge_records
 from manor.deploy.provision.removal_handshake import announce_removals, probe_removal
 from manor.deploy.provision.sealed_record import open_notice, open_record
+from manor.host.journal import log, log_to_journal
 from manor.http.client import Client, ClientError
 from manor.http.trust.node_name import node_name
 
@@ -65,17 +66,18 @@ def catch_up(store: NodeStore, name: str, fetch: Callable[[str], bytes | None] =
     return changed
 
 
-def main() -> str | None:
-    """Return an error message, or None."""
+def main() -> int:
+    log_to_journal()
     store = NodeStore()
     try:
         if changed := catch_up(store, node_name()):
-            print(f"<5>updated from other nodes: {', '.join(changed)}")  # priority `notice` in the journal
+            log.info("updated from other nodes: %s", ", ".join(changed))
         if record := store.read_record():
             announce_removals(record)
     except (ManorError, OSError) as error:
-        return f"<3>{error}"
-    return None
+        log.error("%s", error)
+        return 1
+    return 0
 
 
 if __name__ == "__main__":

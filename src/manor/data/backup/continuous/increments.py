@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import hashlib
 import os
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -22,6 +21,7 @@ from manor.data.backup.node import Node, now_ms
 from manor.data.backup.paused_copy import CannotCopy, is_settled
 from manor.data.backup.sets import FILES
 from manor.host.databases.survey import find_servers
+from manor.host.journal import log
 from manor.host.kernel.files import remove_tree, write_whole
 from manor.host.volumes.replaced import replaced_contents
 from manor.model.backup_status import UNSAFE
@@ -117,7 +117,7 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     except BackupFailed as error:
         if error.cause != "method":  # the repository may recover, but this content stays as it is
             raise
-        print(f"<4>{snapshot.volume}: {replaced} is not backed up: {error}", file=sys.stderr, flush=True)
+        log.warning("%s: %s is not backed up: %s", snapshot.volume, replaced, error)
     remove_tree(work)
     work.mkdir()
     return replace(state, sequence=snapshot.sequence, last=None)

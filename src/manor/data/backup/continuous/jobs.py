@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Callable
 from typing import Generic, TypeVar
@@ -12,6 +11,7 @@ import msgspec
 from manor.config.errors import ManorError
 from manor.config.polling import wait_for
 from manor.data.backup.model import failure_of
+from manor.host.journal import log
 from manor.host.kernel.forked_call import ForkedCall
 from manor.model.backup_status import BackupFailure
 
@@ -59,7 +59,7 @@ class Job(Generic[_Result]):
     def reap(self, subject: str) -> bool:
         """Collect a call whose result is not needed, and log its failure. Return whether it has just ended."""
         if (outcome := self.collect()) is not None and outcome.failure is not None:
-            print(f"<3>{subject}: {outcome.failure.text}", file=sys.stderr, flush=True)
+            log.error("%s: %s", subject, outcome.failure.text)
         return outcome is not None
 
     def cancel(self) -> None:

@@ -7,7 +7,6 @@ The others get increments, one volume at a time. An hourly job deletes what has 
 from __future__ import annotations
 
 import contextlib
-import sys
 import time
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,10 +21,10 @@ from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.continuous.span_summary import Progress, SpanSummary
 from manor.data.backup.continuous.streamer import SPOOLS, Streamer
 from manor.data.backup.drill_lock import find_request
-from manor.data.backup.journal import logging_errors
 from manor.data.backup.model import Target, failure_of
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.pending_swap import is_being_replaced
+from manor.host.journal import log, logging_errors
 from manor.model.backup_status import BackupFailure, Continuity
 from manor.model.views.protection import covered_volumes
 from manor.model.volumes.pin import State, VolumePin
@@ -94,7 +93,7 @@ class Service:
                 volume.error = None
             except (ManorError, OSError) as error:
                 if volume.error != failure_of(error):
-                    print(f"<3>{key}: {error}", file=sys.stderr, flush=True)
+                    log.error("%s: %s", key, error)
                 volume.error = failure_of(error)
             with logging_errors(key):
                 self._follow_files(key, volume)
@@ -283,9 +282,9 @@ def _describe(volume: _Volume) -> Continuity:
 
 def _log_changes(key: str, before: Continuity | None, after: Continuity) -> None:
     if after.obstacle and (before is None or before.obstacle != after.obstacle):
-        print(f"<4>{key} is not backed up with each write: {after.obstacle}", file=sys.stderr, flush=True)
+        log.warning("%s is not backed up with each write: %s", key, after.obstacle)
     if after.failure is not None and (before is None or before.failure != after.failure):
-        print(f"<3>{key}: the continuous backup is interrupted: {after.failure.text}", file=sys.stderr, flush=True)
+        log.error("%s: the continuous backup is interrupted: %s", key, after.failure.text)
 
 
 def run(node: Node) -> None:

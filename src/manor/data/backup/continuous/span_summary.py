@@ -5,7 +5,6 @@ That is checked against what the node has stored, and summarised for verwalter, 
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.continuous.model import Listing, Piece
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.node import Node
+from manor.host.journal import log
 from manor.model.backup_status import BackupFailure, Continuity
 from manor.model.volumes.pin import RestorableSpan
 
@@ -80,7 +80,7 @@ class SpanSummary:
                 self._spans = outcome.result.spans
                 self._lost = {key: self._listed[key].source for key in outcome.result.lost}
             if outcome.failure is not None:
-                print(f"<4>cannot list the continuous backups: {outcome.failure.text}", file=sys.stderr, flush=True)
+                log.warning("cannot list the continuous backups: %s", outcome.failure.text)
         has_changed = any(self._has_changed(key, progress) for key, progress in volumes.items())
         is_wanted = has_changed or self._has_failed or time.monotonic() >= self._check_at
         if volumes and self._job.is_due and is_wanted:
