@@ -7,14 +7,16 @@ from functools import lru_cache
 
 from manor.config.dialect import NODES_MAX, Dialect
 from manor.config.errors import Position, Problem
+from manor.config.findings import warning_text
 
 
-@lru_cache(maxsize=4096)  # daemons read their files again and again; each warning is logged once
+# Daemons read their files again and again, but log each warning once.
+@lru_cache(maxsize=4096)
 def log_warning(problem: Problem) -> None:
     """The default warning handler. In a command that has not configured logging, this prints to stderr."""
     import logging
 
-    logging.getLogger("manor.config").warning("warning: %s", problem._replace(kind=None))
+    logging.getLogger("manor.config").warning(warning_text(str(problem._replace(kind=None))))
 
 
 class ParseAborted(Exception):

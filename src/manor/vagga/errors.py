@@ -162,8 +162,10 @@ def describe_failure(program: str, cause: str) -> str:
 def warn(text: str) -> None:
     """Print a warning, once per run."""
     if text not in _warned and not _quiet:
+        from manor.config.findings import warning_text
+
         _warned.add(text)
-        print(notice(f"warning: {redact_urls(text)}"), file=sys.stderr, flush=True)
+        print(notice(warning_text(redact_urls(text))), file=sys.stderr, flush=True)
 
 
 def has_warned() -> bool:

@@ -44,7 +44,7 @@ def test_a_service_with_image_and_build(tmp_path, keys, known, is_pulled, notice
     diagnostics = Diagnostics()
     project = choose_images(load(tmp_path, **{"image": IMAGE, "build": "."} | keys), KnownImages(**known), diagnostics)
     assert (project.spec.services["app"].build is None) == is_pulled
-    assert [notice in warning.text for warning in diagnostics.warnings] == ([True] if notice else [])
+    assert [notice in warning.message for warning in diagnostics.warnings] == ([True] if notice else [])
 
 
 def test_a_policy_that_follows_the_tag_is_not_passed_over(tmp_path):

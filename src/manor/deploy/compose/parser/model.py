@@ -60,7 +60,7 @@ class Diagnostics:
 
     errors: dict[Problem, None] = field(default_factory=dict)  # ordered sets: an anchor repeats its mistakes
     hazards: dict[Finding, None] = field(default_factory=dict)
-    warnings: dict[Problem, None] = field(default_factory=dict)
+    warnings: dict[Finding, None] = field(default_factory=dict)
 
     def error(self, at: Position, text: str) -> None:
         self.errors[Problem(at, text)] = None
@@ -75,13 +75,12 @@ class Diagnostics:
     def warn(self, at: Position, text: str) -> None:
         """Report something that cannot hurt."""
         if len(self.warnings) < PROBLEMS_MAX:
-            self.warnings[Problem(at, text, "warning")] = None
+            self.warnings[Finding(Severity.WARNING, shortened(text, LINE_MAX), at)] = None
 
     @property
     def findings(self) -> list[Finding]:
         """The warnings and then the hazards, each in the order of the files."""
-        warnings = [Finding(Severity.WARNING, shortened(one.text, LINE_MAX), one.at) for one in self.warnings]
-        return [*sorted(warnings, key=attrgetter("at")), *sorted(self.hazards, key=attrgetter("at"))]
+        return [*sorted(self.warnings, key=attrgetter("at")), *sorted(self.hazards, key=attrgetter("at"))]
 
     def raise_errors(self) -> None:
         if self.errors:

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from manor.config.findings import warning_text
 from manor.model import actions
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.cluster_actions import AllowDomain
@@ -60,7 +61,7 @@ def apply(role: RoleRound, action: actions.Action) -> str:
     text = HANDLERS[type(action)](role, action)
     if isinstance(action, actions.StartUpdate | actions.ForceVersion | actions.Rollback) and action.allow_empty:
         database_stores.allow_empty(role, action.allow_empty)
-    return "; warning: ".join([text, *warnings])
+    return "; ".join([text, *map(warning_text, warnings)])
 
 
 def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
