@@ -6,6 +6,7 @@ clock step is detected as a jump in its offset from the boot clock.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from typing import Final, Protocol
@@ -38,20 +39,22 @@ class RealClocks:
         return until.wait(ms / 1000)
 
 
-DRIFT_MS: Final = 250  # a larger change between checks is a step (adjtimex slews 0.5 ms per second)
-WAITED_OUT_MS: Final = 10_000  # after a step back of at most this, ticks wait until the time has caught up
+# A larger change between two checks is a step, because adjtimex slews only 0.5 ms per second.
+DRIFT_MS: Final = 250
+# After a step back of at most this, ticks wait until the time has caught up.
+WAITED_OUT_MS: Final = 10_000
 
 
 class TickClock:
-    """Schedules a collector's ticks. Times are in ms."""
+    """Schedules a collector's ticks. Times are in ms, and 0 means none. `skipped` counts those that slow scans miss."""
 
     def __init__(self, interval_ms: int, last_tick: int = 0) -> None:
         self.interval_ms = interval_ms
-        self.last_tick = last_tick  # the newest tick there is, 0 if none
-        self.skipped = 0  # starts that were missed because a pass took longer than the interval
-        self._difference: int | None = None  # wall clock - boot clock
+        self.last_tick = last_tick
+        self.skipped = 0
+        self._wall_minus_boot: int | None = None
         self._begun = False
-        self._first = 0  # the tick to begin with, once it is chosen
+        self._first_tick = 0
 
     def observe(self, wall: int, boot: int) -> int:
         """Detect a wall clock step and return the amount by which to shift stored timestamps, usually 0.
@@ -59,11 +62,11 @@ class TickClock:
         Small steps shift nothing: a backward one delays the next tick, a forward one leaves a gap.
         """
         difference = wall - boot
-        step = 0 if self._difference is None else difference - self._difference
-        self._difference = difference
+        step = 0 if self._wall_minus_boot is None else difference - self._wall_minus_boot
+        self._wall_minus_boot = difference
         if abs(step) <= max(DRIFT_MS, WAITED_OUT_MS):
             return 0
-        self._first = 0
+        self._first_tick = 0
         if self.last_tick:
             self.last_tick += step
         return step
@@ -72,8 +75,8 @@ class TickClock:
         """Return when the next scan is due: a multiple of the interval, possibly already past."""
         earliest = (self.last_tick // self.interval_ms + 1) * self.interval_ms
         if not self._begun:
-            self._first = self._first or -(-wall // self.interval_ms) * self.interval_ms
-            return max(earliest, self._first)
+            self._first_tick = self._first_tick or math.ceil(wall / self.interval_ms) * self.interval_ms
+            return max(earliest, self._first_tick)
         return max(earliest, wall // self.interval_ms * self.interval_ms)
 
     def started(self, tick: int) -> None:

@@ -74,7 +74,7 @@ class RouteTable:
         methods[route.method] = route
 
     def find(self, path: str, formats: Collection[Format], suffixes: Suffixes) -> RouteMatch | None:
-        """Look up a raw (still percent-encoded) path: as it is, then without the suffix that names a format."""
+        """Look up a raw (still percent-encoded) path: first without a suffix that names a format, then as it is."""
         asked = split_suffix(path, formats)
         if asked is not None:
             found = self._find(asked[0], asked[1])

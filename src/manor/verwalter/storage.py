@@ -122,8 +122,6 @@ class Storage:
         """Write the jobs durably, so that none is started twice."""
         self._write("jobs.json", msgspec.json.encode(jobs), durable=True)
 
-    # Schedules.
-
     def read_schedule(self) -> tuple[Envelope | None, str | None]:
         """Return the last stable schedule, and any problem in reading it.
 
@@ -183,8 +181,6 @@ class Storage:
         reader = zstandard.ZstdDecompressor().stream_reader(path.read_bytes())
         text = reader.read(self._schedule_bytes_max + 1)
         return decode(text, source=str(path), bytes_max=self._schedule_bytes_max)
-
-    # Files.
 
     def _write(self, name: str, content: bytes, *, durable: bool = False) -> None:
         path = self.directory / name

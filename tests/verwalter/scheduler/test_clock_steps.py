@@ -16,7 +16,7 @@ from manor.model.role_state import Parent, merge_role
 from manor.model.schedule import ANCESTORS_MAX, Envelope, ancestors_of, true_parents
 from manor.model.schedule_parts import Schedule
 from manor.model.views.announcements import list_announcements
-from manor.model.volumes.merge import record_start
+from manor.model.volumes.merge import cap_start_times
 from manor.model.volumes.pin import Arrival, VolumeLock, VolumePin
 from manor.model.volumes.transitions import Event, begin_generation
 from manor.verwalter.release_log import ReleaseLog
@@ -166,7 +166,7 @@ def test_an_arrival_is_dated_by_the_start_of_its_generation():
 
 def test_a_generation_that_is_ahead_of_the_clock_has_its_own_start():
     pins = {"site/data": begin_generation(VolumePin(host="n1", ts=NOW + MONTH, began_ts=5), Event.MOVED, "n2", NOW)}
-    record_start(pins, NOW)
+    cap_start_times(pins, NOW)
     assert (pins["site/data"].generation, pins["site/data"].began_at) == (NOW + MONTH + 1, NOW)
 
 

@@ -130,7 +130,7 @@ class Aggregation(msgspec.Struct, frozen=True, tag=True):
 
 
 class Binary(msgspec.Struct, frozen=True, tag=True):
-    """`labels`: of `on` or `ignoring`; `many`: the side that may have several matches; `included`: what it gains."""
+    """`LEFT OPERATOR [bool] [on|ignoring(LABELS)] [group_MANY(INCLUDED)] RIGHT`, where MANY is `left` or `right`."""
 
     operator: str
     left: Expression
@@ -138,7 +138,7 @@ class Binary(msgspec.Struct, frozen=True, tag=True):
     as_bool: bool = False
     on: bool = False
     labels: tuple[str, ...] = ()
-    many: str | None = None  # left, right
+    many: str | None = None
     included: tuple[str, ...] = ()
 
 

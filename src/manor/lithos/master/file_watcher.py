@@ -53,12 +53,12 @@ class FileWatcher:
         self._layout = layout
         self._spawn = spawn
         self._watches: inotify.Watches | None = None
-        self._told = False
-        self._by_watch: dict[int, Callable[[], None]] = {}
+        self._has_logged_failure = False
+        self._callbacks_by_watch: dict[int, Callable[[], None]] = {}
         self._logs: dict[str, _WatchedLog] = {}
-        self._lives: dict[str, int | asyncio.TimerHandle] = {}
-        self._size_checks: dict[str, asyncio.TimerHandle] = {}  # of the logs that have grown lately
-        self._stamped_ms = 0
+        self._life_file_watches: dict[str, int | asyncio.TimerHandle] = {}
+        self._checks_of_grown_logs: dict[str, asyncio.TimerHandle] = {}
+        self._last_stamp_ms = 0
 
     def begin(self, record: Record, limits: SandboxConfig, life: Path, life_changed: Callable[[], None]) -> None:
         """Start watching a container. `life_changed` is called when its main process exits or restarts."""
@@ -85,12 +85,12 @@ class FileWatcher:
 
     def end(self, container_id: str) -> None:
         """Stop watching a container and timestamp its last lines."""
-        watch = self._lives.pop(container_id, None)
+        watch = self._life_file_watches.pop(container_id, None)
         if isinstance(watch, asyncio.TimerHandle):
             watch.cancel()
         elif watch is not None:
             self._forget(watch)
-        if (size_check := self._size_checks.pop(container_id, None)) is not None:
+        if (size_check := self._checks_of_grown_logs.pop(container_id, None)) is not None:
             size_check.cancel()
         if (kept := self._logs.pop(container_id, None)) is not None:
             self._look_away(kept)
@@ -98,7 +98,7 @@ class FileWatcher:
 
     def close(self) -> None:
         """Stop watching all containers."""
-        for container_id in [*self._logs, *self._lives]:
+        for container_id in [*self._logs, *self._life_file_watches]:
             self.end(container_id)
         if self._watches is not None:
             asyncio.get_running_loop().remove_reader(self._watches.fd)
@@ -112,22 +112,22 @@ class FileWatcher:
                 asyncio.get_running_loop().add_reader(self._watches.fd, self._changed)
             number = self._watches.add(path, mask)
         except OSError as error:
-            if not self._told:
+            if not self._has_logged_failure:
                 log.error("cannot watch %s: %s; see fs.inotify in sysctl", path, error.strerror)
-            self._told = True
+            self._has_logged_failure = True
             return None
-        self._by_watch[number] = then
+        self._callbacks_by_watch[number] = then
         return number
 
     def _forget(self, watch: int) -> None:
         assert self._watches is not None
         self._watches.remove(watch)
-        self._by_watch.pop(watch, None)
+        self._callbacks_by_watch.pop(watch, None)
 
     def _changed(self) -> None:
         assert self._watches is not None
         for number in self._watches.read_in_order():
-            if (then := self._by_watch.get(number)) is not None:
+            if (then := self._callbacks_by_watch.get(number)) is not None:
                 then()
 
     def _watch_life(self, container_id: str, life: Path, changed: Callable[[], None]) -> None:
@@ -135,8 +135,8 @@ class FileWatcher:
         loop = asyncio.get_running_loop()
 
         def fired() -> None:
-            self._by_watch.pop(watch or 0, None)
-            self._lives[container_id] = loop.call_later(LIFE_EVERY_S, again)
+            self._callbacks_by_watch.pop(watch or 0, None)
+            self._life_file_watches[container_id] = loop.call_later(LIFE_EVERY_S, again)
             changed()
 
         def again() -> None:
@@ -144,7 +144,7 @@ class FileWatcher:
             changed()
 
         watch = self._watch(life, inotify.MODIFY | inotify.ONESHOT, fired)
-        self._lives[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
+        self._life_file_watches[container_id] = watch or loop.call_later(LOOK_EVERY_S, again)
 
     def _look(self, container_id: str, watched: _WatchedLog) -> None:
         """Timestamp the log if it has grown, and wait for its next write or until it may have another timestamp."""
@@ -172,19 +172,19 @@ class FileWatcher:
     def _count_stamp(self, watched: _WatchedLog) -> float:
         """Count a timestamp against the log's rate, and return the seconds until it may have the next."""
         now = asyncio.get_running_loop().time()
-        interval_s = max(1 / _LOG_STAMPS_PER_S, len(self._size_checks) / _NODE_STAMPS_PER_S)
+        interval_s = max(1 / _LOG_STAMPS_PER_S, len(self._checks_of_grown_logs) / _NODE_STAMPS_PER_S)
         watched.next_stamp_at = max(watched.next_stamp_at, now - _BURST_S) + interval_s
         return watched.next_stamp_at - now
 
     def _check_size_later(self, container_id: str, watched: _WatchedLog) -> None:
         def check() -> None:
-            del self._size_checks[container_id]
+            del self._checks_of_grown_logs[container_id]
             if is_large(watched.log, watched.limits.output_size):
                 self._look_away(watched)  # the rotation writes to the `.times` file
                 self._spawn(container_id, self._rotate(container_id, watched))
 
-        if container_id not in self._size_checks:
-            self._size_checks[container_id] = asyncio.get_running_loop().call_later(LOOK_EVERY_S, check)
+        if container_id not in self._checks_of_grown_logs:
+            self._checks_of_grown_logs[container_id] = asyncio.get_running_loop().call_later(LOOK_EVERY_S, check)
 
     async def _rotate(self, container_id: str, kept: _WatchedLog) -> None:
         stop = partial(cgroups.freeze, kept.cgroup, at=self._layout)
@@ -205,9 +205,9 @@ class FileWatcher:
         if self._length(watched) == watched.noted:
             return False
         now_ms = time.time_ns() // 1_000_000
-        self._stamped_ms = max(now_ms, min(self._stamped_ms + 1, now_ms + _AHEAD_MAX_MS))
+        self._last_stamp_ms = max(now_ms, min(self._last_stamp_ms + 1, now_ms + _AHEAD_MAX_MS))
         try:
-            watched.noted = note_time(watched.log, self._stamped_ms)
+            watched.noted = note_time(watched.log, self._last_stamp_ms)
         except OSError as error:
             watched.noted = self._length(watched)  # on a full disk, only timestamps are lost
             log.error("cannot write the times of %s: %s", watched.log, error.strerror)

@@ -60,8 +60,8 @@ def merge_operations(tables: Iterable[Mapping[str, Operation]]) -> dict[str, Ope
     return dict(sorted(merged.items()))
 
 
-def record_start(pins: dict[str, VolumePin], now: int) -> None:
-    """Store when a generation began if it is ahead of the clock, as it is after a leader's clock was."""
+def cap_start_times(pins: dict[str, VolumePin], now: int) -> None:
+    """Set each generation's start to `now` if it is in the future, as a leader with a fast clock leaves it."""
     for key, pin in pins.items():
         if pin.began_at > now + _AHEAD_MAX_MS:
             pins[key] = replace(pin, began_ts=now)

@@ -115,6 +115,9 @@ class Progress:
         self.layers += layers
         self.state, self.below = layers[-1].state.copy(), layers[-1].identity
 
+    def restore(self, checkpoint: Progress) -> None:
+        self.layers, self.state, self.below = list(checkpoint.layers), checkpoint.state, checkpoint.below
+
 
 class Builder:
     """Builds one container. `build` returns the name of the image's directory."""
@@ -262,20 +265,21 @@ class Builder:
             below = tuple(layer.directory.name for layer in done.layers[first:])
             return self._make(key, title, log, lambda guest, _: rest(guest), number, counted, below)
 
-        before = list(done.layers), done.state, done.below
+        checkpoint = Progress(done.below, list(done.layers), done.state)
         try:
             with contextlib.suppress(NotPlannable):
                 if direct := step.direct_copy(self._versions.files, counted.counts):
                     self._add_copies(direct, title, log, step, number)
-                    below = tuple(layer.directory.name for layer in done.layers[len(before[0]) :])
+                    below = tuple(layer.directory.name for layer in done.layers[len(checkpoint.layers) :])
                     return self._make(key, title, log, lambda guest, _: direct.rest(guest), number, counted, below)
-            done.layers, done.state, done.below = list(before[0]), *before[1:]
+            done.restore(checkpoint)
             with contextlib.closing(self._guest(number, counted, log)) as guest:
                 top = make(key, step.split(guest))
                 add_pulled(top.directory, guest.pulled)
                 return top
-        except InputChanged:  # the step starts again
-            done.layers, done.state, done.below = before
+        except InputChanged:
+            # The caller starts the step again.
+            done.restore(checkpoint)
             raise
 
     def _add_copies(self, direct: DirectCopy, title: str, log: BinaryIO, step: Step, number: int) -> None:

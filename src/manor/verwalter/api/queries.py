@@ -219,11 +219,12 @@ class QueryHandlers:
         return [responses.StoredSchedule(hash=hash, timestamp=timestamp) for hash, timestamp in self._storage.kept()]
 
     def diff(self, request: Request) -> responses.Diff:
-        old, new = (self._find(request.query.get(key, default)) for key, default in (("from", "prev"), ("to", "now")))
+        old = self._schedule_named(request.query.get("from", "prev"))
+        new = self._schedule_named(request.query.get("to", "now"))
         return msgspec.convert(explain.difference(old, new), responses.Diff)
 
-    def _find(self, name: str) -> dict[str, Any]:
-        """Look up `now`, `prev`, `shadow:NAME` or a hash prefix."""
+    def _schedule_named(self, name: str) -> dict[str, Any]:
+        """Return the schedule `now`, the one before (`prev`), a shadow scheduler's (`shadow:NAME`), or one by hash."""
         if name == "now":
             return self._known_schedule().data
         if name.startswith("shadow:"):
@@ -231,10 +232,11 @@ class QueryHandlers:
             if shadow is None or shadow.schedule is None:
                 raise HttpProblem(404, f"no result of `{name}` yet")
             return shadow.schedule
-        kept = self._storage.kept()
-        if name == "prev" and len(kept) > 1:
-            name = kept[1][0]
-        found = self._storage.kept_schedule(name) if name != "prev" else None
+        if name == "prev":
+            older = [hash for hash, _ in self._storage.kept()[1:]]
+            found = self._storage.kept_schedule(older[0]) if older else None
+        else:
+            found = self._storage.kept_schedule(name)
         if found is None:
             raise HttpProblem(404, f"no schedule `{name}` is stored here")
         return found.data

@@ -77,23 +77,26 @@ class Hooks:
 class Process:
     """A container to run in the network of `service`, or the machine's if that has none.
 
-    `depends_on` maps other processes to conditions.
+    `depends_on` maps other processes to conditions, and `optional` names those with `required: false`.
+    With `init`, a minimal init is PID 1 instead of the command. With `kill_if_unhandled`, a PID 1 that has no handler
+    for its stop signal is killed without the grace period. The users of hooks are looked up in the image at `root`,
+    and keep the HOME of the image or service if that `sets_home`.
     """
 
     name: str
     service: str
     plan: CommandPlan
     depends_on: dict[str, str]
-    optional: frozenset[str] = frozenset()  # dependencies with `required: false`
+    optional: frozenset[str] = frozenset()
     health_check: HealthCheck | None = None
     restart: str = "no"
     stop_signal: int = signal.SIGTERM
     grace_s: float = 10.0
-    init: bool = False  # with `pid_1` in its plan: run the command below a minimal init
-    kill_if_unhandled: bool = False  # do not wait for a PID 1 that discards its stop signal
+    init: bool = False
+    kill_if_unhandled: bool = False
     hooks: Hooks = Hooks()
-    root: Path = Path()  # of its image, which has the users of its hooks
-    sets_home: bool = False  # its image or service has HOME, which a hook's user then keeps
+    root: Path = Path()
+    sets_home: bool = False
 
     def restarts(self, status: int, count: int) -> bool:
         """Apply the restart policy to an exit, after `count` earlier restarts."""

@@ -36,7 +36,7 @@ from manor.model.schedule import found_at
 from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
 from manor.model.volumes.coordinator import Coordinator
-from manor.model.volumes.merge import record_epoch, record_start
+from manor.model.volumes.merge import cap_start_times, record_epoch
 from manor.model.volumes.policy.copies import follow_copies, lift_fences
 from manor.model.volumes.policy.placement import confirm_pins
 from manor.verwalter.scheduler.endpoints import instances_of
@@ -539,7 +539,7 @@ class _Round:
             self.cluster.moved_ts = self.now
             self.wake(self.now + MASS_DEATH_EVERY_MS)
         state = {name: part.state for name, part in sorted(self.parts.items()) if part.state}
-        record_start(self.cluster.volumes, self.now)
+        cap_start_times(self.cluster.volumes, self.now)
         record_epoch(self.cluster.volumes, self._merged_pins, self.input.epoch)
         if cluster := msgspec.to_builtins(self.cluster):
             state[CLUSTER] = cluster
