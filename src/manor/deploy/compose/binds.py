@@ -45,7 +45,8 @@ _NO_SQLITE_JOURNALS: Final = tuple(
 _JOURNALED_SUFFIXES: Final = (".db", ".db3", ".sqlite", ".sqlite3", ".duckdb")
 _NO_DESKTOP_FILES: Final = tuple(f"!/**/{pattern}" for pattern in DESKTOP_FILES)
 _LIKELY_FILE: Final = re.compile(r".*\.(?!d$)\w+|.*(file|passwd)")
-_EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")  # with empty directories
+# These rules include empty directories.
+_EVERYTHING: Final = ("/", "/**/", "!/**/.git", "!/**/.hg/", "!/**/.svn/", "!/**/.vagga/")
 _INSTEAD_OF_DOCKER: Final = {
     "traefik|proxy|caddy": "write `x-manor: { domains: [example.com] }` on the services behind it",
     "ofelia|cron": "write `x-manor: { schedule: … }`",
@@ -64,7 +65,8 @@ def _allowance(path: Path, *, read_only: bool) -> Allowances:
 
 def _has_journal(file: Path) -> bool:
     """Return whether a file is a database of SQLite or DuckDB. Of an empty or missing one, only the name tells."""
-    from manor.host.databases.sqlite import SQLITE_HEADER  # few projects mount a writable file
+    # The import is late, because few projects mount a writable file.
+    from manor.host.databases.sqlite import SQLITE_HEADER
 
     header = b""
     with contextlib.suppress(OSError), open(file, "rb") as opened:
@@ -86,7 +88,8 @@ class Binds:
         self._sources = sources or BindSources(service.project, service.target, root)
         self._copied: dict[Path, str] = {}
         self.steps: list[Tagged] = []
-        self.empty: list[str] = []  # the mount points of missing directories
+        # These are the mount points of missing directories.
+        self.empty: list[str] = []
 
     def translate(self, key: KeyPath, mount: Mount) -> Iterator[tuple[str, GeneratedVolume | None]]:
         """Yield the mount points and volumes that stand for a mount: its own first, then those inside it."""

@@ -47,11 +47,14 @@ from manor.vagga.steps.image_overrides import ImageConfig
 
 RELEASE_FILE: Final = "release.yaml"
 SERVICES_MAX: Final = 200
-NAME_LENGTH_MAX: Final = 48  # of a project; it begins the name of each image
-SERVICE_NAME_LENGTH_MAX: Final = 62  # with the suffix of a slot, the longest name of a lithos process
+# A project's name begins the name of each image.
+NAME_LENGTH_MAX: Final = 48
+# With the suffix of a slot, this is the longest name of a lithos process.
+SERVICE_NAME_LENGTH_MAX: Final = 62
 _USUAL_CONTAINER_FORMAT: Final = 4
 
-_SOURCE_KEYS: Final = {  # native option -> the Compose key that it comes from, where the names differ
+# These native options come from a Compose key of another name.
+_SOURCE_KEYS: Final = {
     "add-capabilities": "cap_add",
     "cpu-quota": "cpus",
     "domains": "x-manor.domains",
@@ -211,7 +214,8 @@ def _dependency_order(project: Project) -> list[str]:
     graph = {name: sorted(service.depends_on) for name, service in sorted(project.spec.services.items())}
     try:
         return [name for name in graphlib.TopologicalSorter(graph).static_order() if name in graph]
-    except graphlib.CycleError:  # the parser has reported it
+    except graphlib.CycleError:
+        # The parser reports a cycle.
         return list(graph)
 
 

@@ -33,11 +33,12 @@ from manor.vagga.steps.image_config import REPLICAS_MAX, VolumePolicy, volume_mo
 from manor.vagga.steps.image_overrides import ImageConfig
 
 SECRET_BYTES_MAX: Final = 256 * 1024
-SHM_BYTES: Final = 64 * 2**20  # Docker's default
+# This is Docker's default.
+SHM_BYTES: Final = 64 * 2**20
 TMPFS_BYTES: Final = 2**30
 TMPFS_MODE: Final = 0o1777
 
-KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"  # in `x-manor`
+KEEP_IMAGE_VOLUMES: Final = "keep-image-volumes"
 GENERATED_FILES: Final = tuple(
     f"/config/{name}.yaml" for name in ("image", "service", "before-deploy-image", "before-deploy")
 )
@@ -83,7 +84,8 @@ class Mounts:
 
     def __init__(self, service: Service, root: Path, sources: BindSources | None = None) -> None:
         self._service = service
-        self._anonymous: list[str] = []  # mount points that are treated like the image's VOLUMEs
+        # These mount points are treated like the image's VOLUMEs.
+        self._anonymous: list[str] = []
         self._encrypted_bytes = 0
         self.steps: list[Tagged] = []
         self.volumes: dict[str, GeneratedVolume] = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
@@ -263,7 +265,8 @@ class Mounts:
             return None
 
     def _encrypted(self, path: KeyPath, name: str, content: bytes | None, use: FileUse) -> GeneratedVolume | None:
-        if content is None or self._encrypted_bytes > LITHOS.bytes_max:  # that is reported
+        # Both cases have been reported.
+        if content is None or self._encrypted_bytes > LITHOS.bytes_max:
             return None
         self._encrypted_bytes += len(content)
         if self._encrypted_bytes > LITHOS.bytes_max:

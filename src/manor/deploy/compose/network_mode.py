@@ -15,7 +15,7 @@ from manor.model.allowances import Allowances
 OWN_NETWORK: Final = (None, "", "bridge", "default", "none")
 ANCHOR_PATH: Final = "/.manor-network"
 _PATH: Final = ("network_mode",)
-_NAME_LENGTH_MAX: Final = 64  # of a volume
+_VOLUME_NAME_LENGTH_MAX: Final = 64
 
 
 def _joined_name(service: Service) -> str | None:
@@ -88,7 +88,7 @@ def check_on_cluster(service: Service) -> None:
 
 def group_name(service: Service) -> str:
     name = network_owner(service).name
-    if len(f"{name}.network") > _NAME_LENGTH_MAX:
+    if len(f"{name}.network") > _VOLUME_NAME_LENGTH_MAX:
         name = hashlib.blake2b(name.encode(), digest_size=8).hexdigest()
     return f"{name}.network"
 

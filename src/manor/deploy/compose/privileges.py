@@ -11,7 +11,8 @@ from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 from manor.model.allowances import Allowances
 
 NO_NEW_PRIVILEGES: Final = re.compile("no-new-privileges(?:[:=](.*))?")
-_FALSE: Final = ("0", "f", "false")  # as Docker reads a boolean
+# Docker reads these as false.
+_FALSE: Final = ("0", "f", "false")
 
 
 def uses_set_id(service: Service) -> bool:

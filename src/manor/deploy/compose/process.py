@@ -17,9 +17,11 @@ from manor.vagga.steps.image_config import ALL_STOP_SIGNALS, find_signal
 from manor.vagga.steps.image_probes import OTHER_PORTS_MAX, StartRules
 
 HOSTNAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
-SERVER_PORT_WAIT_S: Final = 90  # below an update's `up-timeout`
+# This stays below an update's `up-timeout`.
+SERVER_PORT_WAIT_S: Final = 90
 WORKER_PORT_WAIT_S: Final = 30
-UNAWAITED_INTERVAL_MAX_S: Final = 10  # Docker sends traffic before the first check; manor must not wait long for it
+# Docker sends traffic before the first check, so manor must not wait long for that.
+UNAWAITED_INTERVAL_MAX_S: Final = 10
 
 _CONDITIONS: Final = {"any": "always", "none": "no", "unless-stopped": "always"}
 
@@ -89,7 +91,8 @@ def sysctls(service: Service) -> dict[str, str]:
 def check_process(service: Service) -> None:
     """Check the host name, stop signal and ids, whose problems would otherwise show only after the build."""
     spec = service.spec
-    if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):  # it is an alias too
+    # A daemon's host name is also an alias.
+    if spec.hostname and not service.is_command and not re.fullmatch(HOST_NAME, spec.hostname):
         service.error(("hostname",), "invalid host name; write up to 64 letters, digits and `_.-`")
     if spec.stop_signal and find_signal(spec.stop_signal, ALL_STOP_SIGNALS) is None:
         service.hazard(("stop_signal",), "SIGTERM is sent instead", f"write one of {', '.join(ALL_STOP_SIGNALS)}")

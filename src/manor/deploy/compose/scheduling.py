@@ -22,14 +22,17 @@ from manor.deploy.compose.routes import as_written
 from manor.deploy.compose.service import Service, Target
 from manor.model.declaration import Placement, Resources, Step
 
-CPU_TARGET: Final = 0.7  # of an instance's CPU limit, or of one core
+# This is a share of an instance's CPU limit, or of one core.
+CPU_TARGET: Final = 0.7
 UP_TIMEOUT_S: Final = 120
-_NETWORK_FILESYSTEMS: Final = ("nfs", "nfs4", "cifs", "smb3")  # none has id-mapped mounts
+# None of these has id-mapped mounts.
+_NETWORK_FILESYSTEMS: Final = ("nfs", "nfs4", "cifs", "smb3")
 
 
 def declare_daemon(service: Service, services: Mapping[str, Service]) -> DaemonEntry:
     reserved = service.spec.reservations
-    has_fixed_ports = is_on_host_network(service) or shares_network(service)  # a second instance could not bind them
+    # A second instance could not bind the same ports.
+    has_fixed_ports = is_on_host_network(service) or shares_network(service)
     return DaemonEntry(
         instances=_instances(service),
         after=awaited_daemons(service, services),
@@ -78,7 +81,8 @@ def awaited_daemons(service: Service, services: Mapping[str, Service]) -> list[s
     names = dict(service.spec.depends_on)
     owner = network_owner(service).name
     if not service.is_command and owner in names and names[owner].condition == "service_started":
-        del names[owner]  # it may become ready only through a port that this service opens in its network
+        # The owner may become ready only through a port that this service opens in its network.
+        del names[owner]
     return sorted(name for name in names if name in services and not services[name].is_command)
 
 
@@ -103,7 +107,8 @@ def declare_update(services: Iterable[Service], commands: list[str]) -> UpdateEn
     min_age = max((max(update.delay or 0, update.monitor or 0) for update in updates), default=0)
     batches = [update.parallelism for update in updates]
     slowest = max((service.spec.healthcheck.start_period or 0 for service in services), default=0)
-    slowest += 2 * max((service.spec.stop_grace_period or 0 for service in services), default=0)  # to drain, then exit
+    # The grace period counts twice: to drain, and then to exit.
+    slowest += 2 * max((service.spec.stop_grace_period or 0 for service in services), default=0)
     slowest += max(map(pre_stop_timeout_s, services), default=0)
     return UpdateEntry(
         steps=[Step(run=name) for name in commands],
@@ -190,7 +195,8 @@ def _turns_backup_off(extension: Any) -> bool:
     """Return whether a volume's `x-manor` has `backup: false`. A variable makes the switch a string."""
     match extension:
         case {"backup": bool() | str() as switch}:
-            with contextlib.suppress(ValueError):  # `declare_backups` reports it
+            # `declare_backups` reports an invalid switch.
+            with contextlib.suppress(ValueError):
                 return not parse_boolean(str(switch))
     return False
 

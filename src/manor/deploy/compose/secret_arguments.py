@@ -20,7 +20,8 @@ from manor.deploy.compose.service import KeyPath, Service
 from manor.lithos.instance.secret_arguments import placeholder
 from manor.vagga.steps.image_overrides import ImageConfig
 
-BACKUP_COMMANDS: Final = {"command": "backup", "restore": "restore"}  # option -> the name in its placeholders
+# Each option has this name in its placeholders.
+BACKUP_COMMANDS: Final = {"command": "backup", "restore": "restore"}
 
 
 class SecretArguments:
@@ -95,7 +96,8 @@ def _hide_backup_command(project: Project, key: str, option: str) -> tuple[list[
     command = _backup(project, key).get(option)
     try:
         return _hide_words(f"{BACKUP_COMMANDS[option]}.{key}", extension_command(command), 1, command)
-    except ValueError:  # there is none, or `declare_backups` reports it
+    except ValueError:
+        # There is no command, or `declare_backups` reports it.
         return [], {}
 
 

@@ -29,8 +29,10 @@ LOOK_EVERY_S: Final = 2.0
 LIFE_EVERY_S: Final = 0.1
 _LOG_STAMPS_PER_S: Final = 20
 _NODE_STAMPS_PER_S: Final = 200
-_BURST_S: Final = 10.0  # a log may use the timestamps of so many quiet seconds at once
-_AHEAD_MAX_MS: Final = 10  # of the clock, to keep the writes of one millisecond in order
+# A log may use the timestamps of so many quiet seconds at once.
+_BURST_S: Final = 10.0
+# A timestamp may be this far ahead of the clock, to keep the writes of one millisecond in order.
+_AHEAD_MAX_MS: Final = 10
 
 
 @dataclass(slots=True)
@@ -41,9 +43,11 @@ class _WatchedLog:
     limits: SandboxConfig
     cgroup: str
     watch: int | None = None
-    noted: int = -1  # its length at the last check
-    timer: asyncio.TimerHandle | None = None  # of the next check, while there is no watch
-    next_stamp_at: float = -math.inf  # by its rate; in the past while it has some saved up
+    checked_length: int = -1
+    # This schedules the next check while there is no watch.
+    timer: asyncio.TimerHandle | None = None
+    # This is in the past while the log has timestamps saved up.
+    next_stamp_at: float = -math.inf
 
 
 class FileWatcher:
@@ -158,7 +162,8 @@ class FileWatcher:
             watched.watch = self._watch(watched.log, inotify.MODIFY | inotify.ONESHOT, look_again)
             if watched.watch is None:
                 delay_s = LOOK_EVERY_S
-            elif self._length(watched) == watched.noted:  # otherwise it has grown just before the watch
+            # The log may have grown just before the watch was added.
+            elif self._length(watched) == watched.checked_length:
                 return
         watched.timer = asyncio.get_running_loop().call_later(delay_s, look_again)
 
@@ -180,7 +185,8 @@ class FileWatcher:
         def check() -> None:
             del self._checks_of_grown_logs[container_id]
             if is_large(watched.log, watched.limits.output_size):
-                self._look_away(watched)  # the rotation writes to the `.times` file
+                # The rotation writes to the `.times` file.
+                self._look_away(watched)
                 self._spawn(container_id, self._rotate(container_id, watched))
 
         if container_id not in self._checks_of_grown_logs:
@@ -191,7 +197,7 @@ class FileWatcher:
         go_on = partial(cgroups.thaw, kept.cgroup, at=self._layout)
         try:
             if await in_thread(lambda: rotate_open(kept.log, kept.limits, stop, go_on)):
-                kept.noted = 0
+                kept.checked_length = 0
             else:
                 log.warning("cannot rotate %s: its cgroup cannot be frozen", kept.log)
         except OSError as error:
@@ -202,14 +208,15 @@ class FileWatcher:
 
     def _note(self, watched: _WatchedLog) -> bool:
         """Timestamp the log if its length has changed, and return whether it has."""
-        if self._length(watched) == watched.noted:
+        if self._length(watched) == watched.checked_length:
             return False
         now_ms = time.time_ns() // 1_000_000
         self._last_stamp_ms = max(now_ms, min(self._last_stamp_ms + 1, now_ms + _AHEAD_MAX_MS))
         try:
-            watched.noted = note_time(watched.log, self._last_stamp_ms)
+            watched.checked_length = note_time(watched.log, self._last_stamp_ms)
         except OSError as error:
-            watched.noted = self._length(watched)  # on a full disk, only timestamps are lost
+            # On a full disk, only timestamps are lost.
+            watched.checked_length = self._length(watched)
             log.error("cannot write the times of %s: %s", watched.log, error.strerror)
         return True
 
