@@ -235,7 +235,7 @@ class NodeOffer(Struct, frozen=True, kw_only=True):
 
 
 class Phase(StrEnum):
-    """Where an update stands. `role_state.Update.phase` derives it from the stored fields.
+    """Where an update stands. It follows from the kind and the fields of a `role_state.Update`.
 
     An update can be paused in any phase, and resumes in the same one.
     """
@@ -254,6 +254,14 @@ class Phase(StrEnum):
 
     # It is being undone. Next: the end, on the old version.
     REVERTING = "reverting"
+
+
+class WaitInfo(Struct, frozen=True):
+    """What identifies a role's wait. `kind` is text, because a newer leader may know more kinds."""
+
+    kind: str = ""
+    subject: str = ""
+    detail: str = ""
 
 
 class Update(Struct, frozen=True, kw_only=True):
@@ -373,7 +381,10 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     cutover: Cutover | None = None
     title: str | None = None
     error: str | None = None
+
+    # `waits_for` is prose for people, here and in `update`. Programs compare `wait_info`, unless a scheduler omits it.
     waits_for: str | None = None
+    wait_info: WaitInfo | UnsetType = UNSET
     failed_versions: dict[str, FailedVersion] = {}
     bad_versions: dict[str, str] = {}
     failed: dict[str, str | None] = {}  # node -> why rendering failed there

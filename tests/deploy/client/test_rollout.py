@@ -306,6 +306,10 @@ def looping(restarts, **role):
     return {"ready": 0, "crash_loops": {"web": {"instances": 1, "between_crashes": 1, "restarts": restarts}}, **role}
 
 
+def without_node(job, reason):
+    return {"ready": 0, "waits_for": f"{job}: {reason}", "wait_info": {"kind": "first_job_node", "subject": job}}
+
+
 def migrating(run):
     last = {"id": str(run), "node": "a", "status": "failed", "exit": 1, "last_line": "", "started": 0, "ended": 1}
     return {"waits_for": f"migrate, which failed: at {run}", "jobs": {"migrate": {"last": last if run else None}}}
@@ -322,6 +326,8 @@ def migrating(run):
         (lambda now: looping(now) | {"up_timeout_s": 270}, 20),
         (lambda now: looping(now, wanted=2, ready=int(now >= 100)), 160),  # its database takes 100 s
         (lambda now: migrating(now // 5), 65),
+        (lambda now: without_node("migrate", reason=f"{now} MiB are free"), 181),
+        (lambda now: without_node("seed" if now >= 100 else "migrate", reason="no memory"), 281),
     ],
 )
 def test_a_first_deployment_fails_soon_once_nothing_else_is_starting(role_at, ends_at):

@@ -805,6 +805,7 @@ export type RoleInfo = {
   title: string | null
   error: string | null
   waits_for: string | null
+  wait_info?: WaitInfo
   failed_versions: Record<string, FailedVersion>
   bad_versions: Record<string, string>
   failed: Record<string, string | null>
@@ -1070,4 +1071,10 @@ export type VolumeWait = {
   volume: string
   node?: string | null
   stale?: Array<string>
+}
+
+export type WaitInfo = {
+  kind: string
+  subject: string
+  detail: string
 }

@@ -18,6 +18,7 @@ from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.compose_names import is_compose_service
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
+from manor.model.updates.waits import Wait
 from manor.model.versions import Versions
 from manor.model.volumes.pin import VolumePin
 
@@ -56,8 +57,7 @@ class RoleRound:
     why: dict[str, str] = field(default_factory=dict)
     held_back: set[str] = field(default_factory=set, kw_only=True)  # daemons whose count is 0 until they may start
 
-    # What the role waits for, as prose for people. No decision may depend on its words.
-    waits_for: str | None = None
+    wait: Wait | None = None
     next_runs: dict[str, int] = field(default_factory=dict)  # command -> its next due time
     from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
     partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
@@ -78,6 +78,11 @@ class RoleRound:
     def declaration(self) -> Role:
         """The field `role`, under a name that tells it apart from the `RoleRound` itself."""
         return self.role
+
+    @property
+    def waits_for(self) -> str | None:
+        """The wait as prose for people."""
+        return None if self.wait is None else self.wait.describe(self.name)
 
     @property
     def sandbox(self) -> str | None:

@@ -10,6 +10,7 @@ from manor.model.reports import Instance
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
+from manor.model.updates.waits import Wait, WaitKind
 
 # An instance may have started before its database. More restarts than this are a crash loop.
 RESTARTS_MAX: Final = 2
@@ -24,14 +25,14 @@ def any_cannot_start(role: RoleRound, slot: str) -> bool:
     return any(instance.cannot_start for name in daemons for _, instance in instance_reports(role, name, slot))
 
 
-def describe_stabilization(role: RoleRound) -> str | None:
+def find_stabilization(role: RoleRound) -> Wait | None:
     """Return what the role waits for if a new instance runs again after a crash."""
     slot = role.candidate_slot
     if slot is None:
         return None
     for daemon in role.changed_daemons(slot):
         if any(role.is_stabilizing(daemon, slot, instance) for _, instance in instance_reports(role, daemon, slot)):
-            return f"{daemon} to stay up after a crash"
+            return Wait(WaitKind.STABILITY_AFTER_CRASH, daemon)
     return None
 
 

@@ -130,4 +130,4 @@ def find_health_wait(role: RoleRound) -> Wait | None:
     ):
         return None
     error = role.troubles.get(f"{role.name}.health") if health_query(role) else "the previous update has just ended"
-    return None if error is None else Wait(WaitKind.HEALTH_QUERY, detail=error)
+    return None if error is None else Wait(WaitKind.HEALTH_QUERY, reason=error)

@@ -1,23 +1,25 @@
-"""What an update waits for, and whether that time counts against its deadline."""
+"""What a role waits for, and whether that time counts against the deadline of its update."""
 
 from __future__ import annotations
 
-from enum import Enum, auto
+from enum import Enum, auto, unique
 from typing import Final, NamedTuple
 
 
+@unique
 class WaitKind(Enum):
     """Each value is what follows "waits for"."""
 
     FINGERPRINT = "a check of the database schemas, which a rollback depends on"
-    HEALTH_QUERY = "the health query: {detail}"
+    HEALTH_QUERY = "the health query: {reason}"
     PARTNER_MIGRATIONS = "the migrations of {subject}"
     PARTNER_UPDATE = "the update of {subject}"
 
     DEPENDENCY = "{subject}, which {detail} needs"
     STOPPED_DEPENDENCY = DEPENDENCY + " but which is stopped (`manor start {role}/{subject}` starts it)"
-    EARLIER_JOB = "{detail}"
-    JOB_NODE = "a node that can run {subject}: {detail}"
+    EARLIER_JOB = "the end of an earlier {subject} on {detail}"
+    EARLIER_JOB_ON_DEAD_NODE = EARLIER_JOB + " (if that node is gone for good: `manor node forget {detail}`)"
+    JOB_NODE = "a node that can run {subject}: {reason}"
     JOB = "{subject} to finish on {detail}"
 
     IMAGE = "the image on {subject}"
@@ -30,21 +32,43 @@ class WaitKind(Enum):
     START = "{subject} of {detail} to start"
     READINESS = "{subject} of {detail} to become ready"
     STABILITY = "{subject} of {detail} to stay up"
-    DATA = "{subject} to become ready; no automatic rollback, because {detail}; `manor rollback -p {role}` aborts"
+    DATA = "{subject} to become ready; no automatic rollback, because {reason}; `manor rollback -p {role}` aborts"
     INGRESS = "the ingress to move domains and ports"
 
     HOLD = "this step to end at {until}"
     OPERATOR = "somebody to run `manor proceed -p {role}`"
-    VERDICT = "a verdict ({detail}), or for somebody to run `manor proceed -p {role}`"
+    VERDICT = "a verdict ({reason}), or for somebody to run `manor proceed -p {role}`"
     OLD_INSTANCES = "the end of the old instances at {until}"
+    PAUSE = "paused"
+    PAUSE_AFTER_FAILURE = "paused: {reason}"
+
+    # These hold up a first version, or a role that has no update.
+    FIRST_PARTNER = "the first version of {subject}"
+    FIRST_JOB = "{subject}"
+    FIRST_JOB_RETRY = "{subject}, which failed: {reason}"
+    FIRST_JOB_NODE = "{subject}: {reason}"
+    STABILITY_AFTER_CRASH = "{subject} to stay up after a crash"
+    OLD_STOP = "the old {subject} to stop"
+    TEMPLATE = "template {subject} on {detail}"
+
+    # Only a command that follows a deployment waits for these.
+    SILENT_NODES = "manor on {subject}, which does not respond"
+    ROUTES = "{subject} to apply the new routes"
+    OLD_WORKERS = "the old {subject} to exit"
+    BEGINNING = "{subject} to begin"
+    PLACEMENT = "a node for {subject}"
 
 
 class Clock(Enum):
     """What a wait does to the update's deadline."""
 
     RUNS = auto()
-    SUSPENDED = auto()  # the wait says nothing against the release
-    IGNORED = auto()  # the wait has an end of its own, or needs none
+
+    # The deadline stands still, because the release did not cause this wait.
+    SUSPENDED = auto()
+
+    # The wait has an end of its own, or needs none.
+    IGNORED = auto()
 
 
 _CLOCKS: Final = {
@@ -62,12 +86,19 @@ _CLOCKS: Final = {
 
 
 class Wait(NamedTuple):
-    """Something that holds up an update. `subject` is a daemon, command, role or node, and `until` its end in ms."""
+    """Something that holds up a role.
+
+    Attributes:
+        subject, detail: names of daemons, commands, roles, versions or nodes. With `kind`, they identify the wait.
+        until: when it ends, in ms.
+        reason: prose, which is only shown.
+    """
 
     kind: WaitKind
     subject: str = ""
     detail: str = ""
     until: int | None = None
+    reason: str = ""
 
     @property
     def clock(self) -> Clock:
@@ -76,4 +107,4 @@ class Wait(NamedTuple):
     def describe(self, role: str) -> str:
         seconds = (self.until or 0) // 1000 % 86_400
         until = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02} UTC"
-        return self.kind.value.format(subject=self.subject, detail=self.detail, until=until, role=role)
+        return self.kind.value.format_map(self._asdict() | {"until": until, "role": role})

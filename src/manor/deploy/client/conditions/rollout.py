@@ -16,7 +16,8 @@ from manor.deploy.client.conditions.rollout_status import Progress, format_probl
 from manor.deploy.client.conditions.settling import Attempts, CutoverWait
 from manor.deploy.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
-from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo
+from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, WaitInfo
+from manor.model.updates.waits import Wait, WaitKind
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.
@@ -100,7 +101,8 @@ class _Project:
         self._details: list[Row] = []
         self._stages: set[object] = set()
         self._progressed_at = now
-        self._wait: tuple[str | None, float] = None, now  # what it waits for, and since when
+        self._wait: Wait | WaitInfo | None = None
+        self._waiting_since = now
         self._failed_at: float | None = None  # when its rollback was first seen
         self._is_rollback = False
         self._has_begun = False
@@ -148,14 +150,12 @@ class _Project:
         else:
             is_explained = self._services.is_waiting and not unmanaged
             after_s = _BESIDE_SERVICES_AFTER_S if is_explained else WAIT_SHOWN_AFTER_S
-            yield from self._wait_row(
-                self._awaited(role, unmanaged), after_s, seen.now, has_news=bool(rows and not unmanaged)
-            )
+            yield from self._wait_row(role, unmanaged, after_s, seen.now, has_news=bool(rows and not unmanaged))
 
     def _note_progress(self, role: RoleInfo, seen: Observation, *, is_blocked: bool) -> None:
-        # The wait for a failed job quotes each attempt's output, so a change of it is no progress.
-        waits_for = None if self._services.failed_jobs(role) else role.waits_for
-        stage = role.version, role.ready, waits_for, bool(role.update), is_blocked
+        # The attempts of a failed job pass through several waits, none of which is progress. An update has deadlines.
+        is_waiting = bool(role.waits_for) and not self._services.failed_jobs(role)
+        stage = role.version, role.ready, is_waiting and role.wait_info, bool(role.update), is_blocked
         if stage not in self._stages:
             self._stages.add(stage)
             self._progressed_at = self.active_at = seen.now
@@ -232,24 +232,30 @@ class _Project:
             self._details.append(row)
             yield row
 
-    def _awaited(self, role: RoleInfo, unmanaged: Collection[str]) -> str | None:
+    def _find_own_wait(self, role: RoleInfo, unmanaged: Collection[str]) -> Wait | None:
+        """Return what the command waits for, unless that is what the scheduler reports."""
         if unmanaged:
-            return f"manor on {name_nodes(unmanaged)}, which does not respond"
+            return Wait(WaitKind.SILENT_NODES, name_nodes(unmanaged))
         if self._cutover.nodes:
-            return f"{name_nodes(self._cutover.nodes)} to apply the new routes"
+            return Wait(WaitKind.ROUTES, name_nodes(self._cutover.nodes))
         if workers := _old_workers(role):
-            return f"the old {workers} to exit"
+            return Wait(WaitKind.OLD_WORKERS, workers)
         if role.update is not None:
-            return role.update.waits_for
+            return None
         if role.version != self.version:
-            return f"{self.version} to begin"
-        return role.waits_for or (f"a node for {', '.join(role.unplaced)}" if role.unplaced else None)
+            return Wait(WaitKind.BEGINNING, self.version)
+        return Wait(WaitKind.PLACEMENT, ", ".join(role.unplaced)) if role.unplaced and not role.waits_for else None
 
-    def _wait_row(self, awaited: str | None, after_s: float, now: float, *, has_news: bool) -> Iterator[Row]:
+    def _wait_row(
+        self, role: RoleInfo, unmanaged: Collection[str], after_s: float, now: float, *, has_news: bool
+    ) -> Iterator[Row]:
         """Yield the project's own row. The schedule lags behind the services' rows, so news restarts its wait."""
-        if awaited != self._wait[0] or has_news:
-            self._wait = awaited, now
-        if awaited and now - self._wait[1] >= after_s:
+        own = self._find_own_wait(role, unmanaged)
+        awaited = (role.update or role).waits_for if own is None else own.describe(self.name)
+        wait = (own or role.wait_info or WaitInfo()) if awaited else None
+        if wait != self._wait or has_news:
+            self._wait, self._waiting_since = wait, now
+        if awaited and now - self._waiting_since >= after_s:
             yield from self._row.log(f"waits for {awaited}")
         else:
             yield from self._row.show(f"{'rolling back to' if self._is_rollback else 'deploying'} {self.version}")

@@ -19,6 +19,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.starts import has_waited_for_start
 from manor.model.rules.volume_groups import local_hosts
+from manor.model.updates.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node
@@ -142,7 +143,8 @@ class Allocator:
         self._placed.add((role.name, key))
         before, layers = state.place.get(key, {}), find_layers(role, key)
         if not before and (dependency := _awaited_dependency(role, key)) is not None:
-            role.waits_for = role.why[key] = f"{dependency}, which {key} needs"
+            role.wait = Wait(WaitKind.DEPENDENCY, dependency, key)
+            role.why[key] = role.wait.describe(role.name)
             return Placed({})
         kept = {slot: role.placed(key, slot, in_maintenance=True) for slot in before}
         if key in role.hosts:
@@ -165,7 +167,7 @@ class Allocator:
                 self.rebalancer.restore(role, request, placed)
         is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < role.total(key)
         if is_held_back and state.update is None:  # or it would look complete, with none of none ready
-            role.waits_for = role.waits_for or f"the old {key} to stop"
+            role.wait = role.wait or Wait(WaitKind.OLD_STOP, key)
         for slot, counts in kept.items():
             for host, count in counts.items():
                 placed.slots.setdefault(slot, {})[host] = count
@@ -263,7 +265,7 @@ class Allocator:
         )
         if (excess := running + sum(added.values()) - wanted) > 0:
             remove(added, excess)
-            role.waits_for = role.waits_for or f"the old {key} to stop"
+            role.wait = role.wait or Wait(WaitKind.OLD_STOP, key)
 
     @contextmanager
     def _without_evicting(self, *, is_needed: bool) -> Iterator[None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from manor.model.rules.role import RoleRound
+from manor.model.updates.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.update_steps import EVERYTHING, find_partner_migrations, is_up
@@ -22,7 +23,7 @@ def prepare_first(role: RoleRound) -> bool:
     state, steps = role.state, role.declaration.steps
     while state.preparing_ts is not None:
         if (wait := find_partner_migrations(role)) is not None:
-            role.waits_for = wait.describe(role.name)
+            role.wait = wait
             return False
         step = steps[state.preparing] if state.preparing < len(steps) else EVERYTHING
         if step.run is None:
@@ -36,14 +37,15 @@ def prepare_first(role: RoleRound) -> bool:
         if ended is not None and not _may_retry(role, step.run):
             state.preparing_run, state.preparing_errors = None, {step.run: ended.text}
         failure = state.preparing_errors.get(step.run) if ended is None else ended.text
-        role.waits_for = step.run if failure is None else f"{step.run}, which failed: {failure}"
+        kind = WaitKind.FIRST_JOB if failure is None else WaitKind.FIRST_JOB_RETRY
+        role.wait = Wait(kind, step.run, reason=failure or "")
         if state.preparing_errors or (state.preparing_run is not None and ended is None):
             return False
         if down := [daemon for daemon in role.declaration.commands[step.run].after if not is_up(role, daemon)]:
-            role.waits_for = f"{down[0]}, which {step.run} needs"
+            role.wait = Wait(WaitKind.DEPENDENCY, down[0], step.run)
             return False
-        if (earlier := jobs.unfinished_run(role, step.run)) is not None:
-            role.waits_for = earlier
+        if (earlier := jobs.find_unfinished_run(role, step.run)) is not None:
+            role.wait = earlier
             return False
         retry_ts = state.preparing_ts + min(RETRY_MS[0] << min(state.preparing_tries, 10), RETRY_MS[1])
         if role.now < retry_ts:
@@ -51,7 +53,9 @@ def prepare_first(role: RoleRound) -> bool:
             return False
         state.preparing_run = jobs.start_step(role, step.run, state.slot)
         if state.preparing_run is None:
-            role.waits_for = f"{step.run}: {jobs.why_not_startable(role, step.run, state.slot)}"
+            role.wait = Wait(
+                WaitKind.FIRST_JOB_NODE, step.run, reason=jobs.why_not_startable(role, step.run, state.slot)
+            )
             # No timer is needed, because a node's report triggers the next round.
             return False
         state.preparing_ts, state.preparing_tries = role.now, state.preparing_tries + 1

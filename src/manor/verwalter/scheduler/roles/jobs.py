@@ -26,6 +26,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.volume_groups import local_hosts
 from manor.model.schedule_parts import ScheduledJob
+from manor.model.updates.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 
@@ -152,14 +153,12 @@ def cancel_unless_started(role: RoleRound, id: str) -> None:
         role.up_to_date -= {run.host}  # its schedule may still list the run
 
 
-def unfinished_run(role: RoleRound, command: str) -> str | None:
-    """Describe a run of the command that may still be going on, if there is one."""
+def find_unfinished_run(role: RoleRound, command: str) -> Wait | None:
+    """Return the wait for a run of the command that may still be going on, if there is one."""
     for id, run in role.state.runs.items():
         if run.command == command and _may_be_running(role, id, run):
-            advice = f" (if that node is gone for good: `manor node forget {run.host}`)"
-            return (
-                f"the end of an earlier {command} on {run.host}{advice if role.nodes[run.host].state == 'dead' else ''}"
-            )
+            is_dead = role.nodes[run.host].state == "dead"
+            return Wait(WaitKind.EARLIER_JOB_ON_DEAD_NODE if is_dead else WaitKind.EARLIER_JOB, command, run.host)
     return None
 
 

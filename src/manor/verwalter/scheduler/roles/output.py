@@ -42,6 +42,7 @@ from manor.model.schedule_parts import (
 from manor.model.updates.early_exits import awaits_availability
 from manor.model.updates.health_query import health_query
 from manor.model.updates.states import is_replaceable
+from manor.model.updates.waits import Wait, WaitKind
 from manor.model.updates.wrong_ports import find_wrong_ports
 from manor.model.volume_wait import VolumeWait
 from manor.model.volumes.stores import Succession
@@ -135,6 +136,8 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         part["update"] = msgspec.to_builtins(_update(role))
     elif role.waits_for:
         part["waits_for"] = role.waits_for
+    if (wait := role.wait) is not None:
+        part["wait_info"] = msgspec.to_builtins(responses.WaitInfo(wait.kind.name.lower(), wait.subject, wait.detail))
     layers = {name: find_layers(role, name).counts for name in declaration.daemons if role.keeps_layers(name)}
     nodes = {
         host: _on_node(role, host, newest, layers) | ({"template": templates[host]} if host in templates else {})
@@ -464,7 +467,7 @@ def _old_templates(role: RoleRound, newest: Mapping[str, Any]) -> dict[str, str]
         state.renewed_ts = role.now
     if waiting:
         role.wake(max(ends_at, state.renewed_ts + SETTLED_MS))
-        role.waits_for = role.waits_for or f"template {declaration.template} on {', '.join(waiting[:5])}"
+        role.wait = role.wait or Wait(WaitKind.TEMPLATE, declaration.template, ", ".join(waiting[:5]))
     return {host: template for host, template in old.items() if host not in moving}
 
 

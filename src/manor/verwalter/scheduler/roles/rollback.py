@@ -181,6 +181,6 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     clear_fault(update)
     update.backward, update.paused_ts, update.reason = True, None, why
     update.goals, update.goal_ts, update.run, update.hold_ts = {}, role.now, None, None
-    role.complete, role.waits_for = False, None
+    role.complete, role.wait = False, None
     role.refresh_role()
     role.say(f"rolling back to {source.version}{f': {why}' if why else ''}")

@@ -47,7 +47,7 @@ def advance(role: RoleRound) -> None:
 
 def _stay_paused(role: RoleRound, update: Update) -> None:
     assert update.paused_ts is not None
-    role.waits_for = f"paused: {update.reason}" if update.reason else "paused"
+    role.wait = Wait(WaitKind.PAUSE_AFTER_FAILURE, reason=update.reason) if update.reason else Wait(WaitKind.PAUSE)
     limit = role.declaration.update.pause_limit
     if limit is None:
         return
@@ -117,17 +117,17 @@ def _wait(role: RoleRound, update: Update, wait: Wait | None) -> None:
     if is_start_kept or (wait is not None and wait.clock is Clock.SUSPENDED):
         _suspend_timeout(role, update)
     if update.unready is not None and update.kept_because is not None and not update.rollback:
-        _show(role, Wait(WaitKind.DATA, update.unready, update.kept_because))
+        _show(role, Wait(WaitKind.DATA, update.unready, reason=update.kept_because))
     _show(role, wait)
     if state is UpdateState.DECIDING:
         _show(role, Wait(WaitKind.FINGERPRINT))
 
 
 def _show(role: RoleRound, wait: Wait | None) -> None:
-    """Describe a wait, unless another has been described, and request a round for its end."""
+    """Report a wait, unless another has been reported, and request a round for its end."""
     if wait is None:
         return
-    role.waits_for = role.waits_for or wait.describe(role.name)
+    role.wait = role.wait or wait
     if wait.until is not None:
         role.wake(wait.until)
 

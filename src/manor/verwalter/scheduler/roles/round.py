@@ -30,9 +30,10 @@ from manor.model.rules.nodes import Node, resolve_nodes
 from manor.model.rules.one_writer import note_databases
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.model.rules.role import RoleRound
-from manor.model.rules.starts import describe_stabilization
+from manor.model.rules.starts import find_stabilization
 from manor.model.rules.workers import note_listening
 from manor.model.schedule import found_at
+from manor.model.updates.waits import Wait, WaitKind
 from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
 from manor.model.volumes.coordinator import Coordinator
@@ -442,7 +443,7 @@ class _Round:
         note_listeners(role)
         undeployed = [name for name in role.declaration.with_ if name not in self.rounds]
         if undeployed and role.state.preparing_ts is not None:
-            role.waits_for = f"the first version of {undeployed[0]}"
+            role.wait = Wait(WaitKind.FIRST_PARTNER, undeployed[0])
         else:
             prepare_first(role)
         self.allocator.count(role)
@@ -451,8 +452,8 @@ class _Round:
             rollout.advance(role)
             if role.declaration is not declared:  # rolled back: the old release's counts apply again
                 self.allocator.count(role)
-        elif role.waits_for is None:
-            role.waits_for = describe_stabilization(role)
+        elif role.wait is None:
+            role.wait = find_stabilization(role)
 
     def _place(self, role: RoleRound) -> None:
         state = role.state

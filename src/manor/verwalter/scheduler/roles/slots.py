@@ -176,7 +176,7 @@ def _next_suffixes(role: RoleRound, new: Slot, restart: Container[str]) -> Itera
 def _drop_other(role: RoleRound) -> None:
     state = role.state
     state.update, state.slots, state.retired_ts = None, {state.slot: state.slots[state.slot]}, role.now
-    role.waits_for = None
+    role.wait = None
     role.refresh_role()
 
 

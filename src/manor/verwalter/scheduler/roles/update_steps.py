@@ -90,11 +90,11 @@ def _run(role: RoleRound, update: Update, command: str) -> Wait | None:
     if update.run is None:
         if (wait := _start_dependencies(role, update, command)) is not None:
             return wait
-        if (earlier := jobs.unfinished_run(role, command)) is not None:
-            return Wait(WaitKind.EARLIER_JOB, command, earlier)
+        if (earlier := jobs.find_unfinished_run(role, command)) is not None:
+            return earlier
         update.run = jobs.start_step(role, command, update.target)
     if update.run is None:
-        return Wait(WaitKind.JOB_NODE, command, jobs.why_not_startable(role, command, update.target))
+        return Wait(WaitKind.JOB_NODE, command, reason=jobs.why_not_startable(role, command, update.target))
     ended = jobs.outcome(role, update.run)
     if ended is not None:
         return None if ended.ok else Wait(WaitKind.JOB, command, "its node")
@@ -137,7 +137,7 @@ def _hold(role: RoleRound, update: Update, hold_s: float) -> Wait | None:
     if role.now < ends_at:
         return Wait(WaitKind.HOLD, until=ends_at)
     doubt = why_undecided(role)
-    return None if doubt is None else Wait(WaitKind.VERDICT, detail=doubt)
+    return None if doubt is None else Wait(WaitKind.VERDICT, reason=doubt)
 
 
 def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str] = ()) -> Wait | None:
