@@ -3,6 +3,7 @@
 It holds decisions and their times, and no measurements but a watch's evidence, so an idle round repeats the previous
 schedule. During an upgrade, old and new leaders alternate: unknown fields are dropped, and each new field needs a
 default that keeps the older version's decisions valid. For the same reason an update's phase is derived, never stored.
+A `RoleState` enters and leaves a schedule only through `read_role_state` and `store_role_state`.
 
 A merge takes the slots from one parent, because they only make sense together with its update. Operators' settings
 are merged one by one, and the latest wins. Each node keeps the placements that it has applied.
@@ -11,7 +12,7 @@ are merged one by one, and the latest wins. Each node keeps the placements that 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, ClassVar, Final, Literal, TypeVar
 
 import msgspec
 
@@ -94,7 +95,22 @@ class Completion(_Fixed, frozen=True, kw_only=True):
     has_failed: bool = False
 
 
-class Update(_State, kw_only=True):
+class UpdateFault(_State, kw_only=True):
+    """A fault that has not ended its update. `updates/states.py` derives the update's state from it."""
+
+    # The daemon or command that has the fault, or is awaited.
+    subject: str = msgspec.field(name="unready")
+
+    # Why the update is not rolled back, whether work on the data may be under way, and the fault once it is final.
+    kept_because: str | None = None
+    awaits_data: bool = False
+    given_up: str | None = None
+
+    # Requests fail, or `up-timeout` has passed.
+    is_overdue: bool = False
+
+
+class _Update(_State, kw_only=True, tag_field="kind"):
     """An update in progress, from slot `source` to slot `target`."""
 
     id: str
@@ -109,20 +125,6 @@ class Update(_State, kw_only=True):
     # How many instances of each daemon are requested in the growing slot, and from when `up-timeout` counts.
     goals: dict[str, int] = {}
     goal_ts: int = 0
-
-    # When the step's share was reached, and whether an operator has ended its hold.
-    hold_ts: int | None = None
-    proceed: bool = False
-
-    # When it began to wait for nodes that lack an image.
-    image_ts: int | None = None
-
-    # The id of the step's job.
-    run: str | None = None
-
-    # When a blue-green update moved the traffic to the target.
-    switched_ts: int | None = None
-    backward: bool = False
     paused_ts: int | None = None
 
     # Why it was reverted or paused. It is None if an operator did that.
@@ -131,7 +133,6 @@ class Update(_State, kw_only=True):
 
     # The target is an earlier version, at the request of an operator or a watch. Such an update still moves forward.
     rollback: bool = False
-    only_migrations: bool = False
 
     # A node still has failing instances of an earlier release under the new entry names.
     names_in_use: bool = False
@@ -146,34 +147,11 @@ class Update(_State, kw_only=True):
     # How many starts of each daemon do not count as failures, because a service that it needs was down.
     excused_starts: dict[str, int] = {}
 
-    # Since when each daemon has had a new instance that listens, but has not passed its health check.
-    unready_ts: dict[str, int] = {}
-
-    # `updates/states.py` derives the state from these four: the daemon or command that has a fault or is awaited,
-    # why the update is not rolled back, whether work on the data may be under way, and the fault once it is final.
-    unready: str | None = None
-    kept_because: str | None = None
-    awaits_data: bool = False
-    given_up: str | None = None
-
-    # Requests fail, or `up-timeout` has passed.
-    is_overdue: bool = False
+    # Every kind can have a fault, because a pause that exceeds `pause-limit` is one.
+    fault: UpdateFault | None = None
 
     # The `count` of the observation that has to confirm a decision.
     awaited_observation: int | None = None
-
-    @property
-    def phase(self) -> Phase:
-        """Derive the phase. The order matters: a later phase does not clear the fields of an earlier one."""
-        if self.backward:
-            return Phase.REVERTING
-        if self.only_migrations:
-            return Phase.MIGRATING
-        if self.switched_ts is not None:
-            return Phase.SWITCHED
-        if self.hold_ts is not None:
-            return Phase.HOLDING
-        return Phase.PROGRESSING
 
     @property
     def is_paused(self) -> bool:
@@ -186,15 +164,72 @@ class Update(_State, kw_only=True):
     @property
     def is_holding(self) -> bool:
         """Return whether the step's share has been reached. That stays true after a blue-green switch."""
-        return self.hold_ts is not None and not self.backward
+        return isinstance(self, ForwardUpdate) and self.hold_ts is not None
 
     @property
     def growing(self) -> str:
-        return self.source if self.backward else self.target
+        return self.source if isinstance(self, RevertingUpdate) else self.target
 
     @property
     def shrinking(self) -> str:
-        return self.target if self.backward else self.source
+        return self.target if isinstance(self, RevertingUpdate) else self.source
+
+
+class _WithSteps(_Update, kw_only=True):
+    # When it began to wait for nodes that lack an image.
+    image_ts: int | None = None
+
+    # The id of the step's job.
+    run: str | None = None
+
+    # Since when each daemon has had a new instance that listens, but has not passed its health check.
+    unready_ts: dict[str, int] = {}
+
+
+class ForwardUpdate(_WithSteps, kw_only=True, tag="forward"):
+    """Takes the declared steps, and replaces the source's instances with the target's."""
+
+    # When the step's share was reached, and whether an operator has ended its hold.
+    hold_ts: int | None = None
+    proceed: bool = False
+
+    # When a blue-green update moved the traffic to the target.
+    switched_ts: int | None = None
+
+    @property
+    def phase(self) -> Phase:
+        if self.switched_ts is not None:
+            return Phase.SWITCHED
+        return Phase.PROGRESSING if self.hold_ts is None else Phase.HOLDING
+
+
+class MigrationUpdate(_WithSteps, kw_only=True, tag="only_migrations"):
+    """Repeats the current version's migrations, and replaces no instance."""
+
+    phase: ClassVar[Phase] = Phase.MIGRATING
+
+
+class RevertingUpdate(_Update, kw_only=True, tag="backward"):
+    """Undoes an update of another kind, and takes no more of its steps."""
+
+    phase: ClassVar[Phase] = Phase.REVERTING
+
+    # What it undoes is a `MigrationUpdate`.
+    only_migrations: bool = False
+
+
+AdvancingUpdate = ForwardUpdate | MigrationUpdate
+Update = AdvancingUpdate | RevertingUpdate
+
+
+def as_reverting(update: Update) -> RevertingUpdate:
+    shared = {name: getattr(update, name) for name in _Update.__struct_fields__}
+    return RevertingUpdate(**shared, only_migrations=has_only_migrations(update))
+
+
+def has_only_migrations(update: Update) -> bool:
+    """Return whether an update only repeats migrations, or undoes one that did."""
+    return update.only_migrations if isinstance(update, RevertingUpdate) else isinstance(update, MigrationUpdate)
 
 
 class Failure(_Fixed, frozen=True, kw_only=True):
@@ -526,6 +561,29 @@ class RoleState(_State, kw_only=True):
         return [watch.verdict for watch in (self.previous_watch, self.watch) if watch is not None]
 
 
+# A stored update is one flat object: a flag marks its kind, and its fault's fields stand beside its own.
+_KIND_FLAGS: Final = ("backward", "only_migrations")
+
+
+def read_role_state(document: object) -> RoleState:
+    """Return the state that a schedule has for a role. Raises msgspec.ValidationError."""
+    if isinstance(document, Mapping) and isinstance(update := document.get("update"), Mapping):
+        kind = next((flag for flag in _KIND_FLAGS if update.get(flag)), "forward")
+        fault = None if update.get("unready") is None else update
+        document = {**document, "update": {**update, "kind": kind, "fault": fault}}
+    return msgspec.convert(document, RoleState)
+
+
+def store_role_state(state: RoleState) -> dict[str, Any]:
+    """Return a role's state as a schedule has it."""
+    document: dict[str, Any] = msgspec.to_builtins(state)
+    if (update := document.get("update")) is not None:
+        update |= update.pop("fault", {})
+        if (kind := update.pop("kind")) in _KIND_FLAGS:
+            update[kind] = True
+    return document
+
+
 class Mode(_Fixed, frozen=True, kw_only=True):
     mode: Literal["active", "drain", "maintenance"]
     ts: int
@@ -622,11 +680,7 @@ def merge_role(role: str, parents: Sequence[Parent], deployed: Mapping[str, str 
         deployed: host name -> hash of the schedule that the node reports as deployed.
     """
     try:
-        states = [
-            (parent, msgspec.convert(value, RoleState))
-            for parent in parents
-            if (value := parent.state(role)) is not None
-        ]
+        states = [(parent, read_role_state(value)) for parent in parents if (value := parent.state(role)) is not None]
     except msgspec.ValidationError as error:
         raise InvalidState(str(error)) from error
     if len(states) < 2:
@@ -698,7 +752,7 @@ def _merge_updates(states: Sequence[RoleState], chosen: RoleState) -> Update | N
     if len(updates) < len(states) and newest[0] <= chosen.version_ts:
         return None
     # The one further back skips nothing.
-    return min(same, key=lambda update: (update.step, sum(update.goals.values()), not update.backward))
+    return min(same, key=lambda update: (update.step, sum(update.goals.values()), update.phase is not Phase.REVERTING))
 
 
 def _latest(times: Iterable[Mapping[str, int]]) -> dict[str, int]:

@@ -24,7 +24,7 @@ from manor.model.ingress.routes import Route, scheduled_routes
 from manor.model.network.service_map import ReleaseIp
 from manor.model.project_section import PROJECT_KEY, ProjectSection, read_project_section
 from manor.model.responses import NodeMode, RoleInfo
-from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state
+from manor.model.role_state import ClusterState, RoleState, Slot, cluster_state, read_role_state
 from manor.model.schedule import COUNT_MAX, found_at
 from manor.model.volumes.node_copies import node_of_copy, shared_name
 from manor.model.volumes.operation import Operation
@@ -289,7 +289,7 @@ class Schedule:
         """Return a role's state; None with a custom scheduler, or if any of it cannot be read."""
         if role not in self._states:
             try:
-                self._states[role] = msgspec.convert(found_at(self.document, "state", role), RoleState)
+                self._states[role] = read_role_state(found_at(self.document, "state", role))
             except msgspec.ValidationError:
                 self._states[role] = None
         return self._states[role]
@@ -301,9 +301,9 @@ class Schedule:
         readable = {"version": "", "version_ts": 0, "slots": {}}
         for name, value in self._table("state", role).items():
             with contextlib.suppress(msgspec.ValidationError):
-                msgspec.convert({**readable, name: value}, RoleState)
+                read_role_state({**readable, name: value})
                 readable[name] = value
-        return msgspec.convert(readable, RoleState)
+        return read_role_state(readable)
 
     def slots_of(self, role: str) -> Mapping[str, Slot]:
         """Return the versions that a role runs, with the volumes that they mount. Raises msgspec.ValidationError."""

@@ -20,7 +20,7 @@ import msgspec
 
 from manor.host.kernel.clock import settled_time
 from manor.host.kernel.files import write_whole
-from manor.model.role_state import RoleState
+from manor.model.role_state import read_role_state
 from manor.model.views.events import ReleaseEvent, events_in
 from manor.verwalter.election.network import Peers
 from manor.verwalter.election.node import Node
@@ -72,7 +72,7 @@ class ReleaseLog:
         for role, state in states.items():
             if state is not self._states.get(role) and state != self._states.get(role):
                 with contextlib.suppress(msgspec.ValidationError):  # the cluster's state, or a custom scheduler's
-                    entries += [(role, event) for event in events_in(msgspec.convert(state, RoleState))]
+                    entries += [(role, event) for event in events_in(read_role_state(state))]
         self._states = states
         self.add(entries)
 

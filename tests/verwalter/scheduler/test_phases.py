@@ -7,7 +7,7 @@ import pytest
 
 from manor.cli.nodes.status import _describe_update
 from manor.model import role_state
-from manor.model.responses import Phase, Update
+from manor.model.responses import Phase, Update, WaitInfo
 from manor.model.schedule_parts import Schedule
 from manor.model.views.listings import describe_roles
 from tests.verwalter.scheduler.simulated_cluster import after, answer_to, edit_input, role, simulate, site
@@ -55,6 +55,12 @@ def test_a_pause_that_expires_after_the_switch_returns_to_the_old_instances():
     assert ended["failed_versions"]["v2"]["reason"] == "it was paused for too long"
 
 
+def test_a_client_gets_a_wait_as_a_kind_and_as_a_sentence():
+    play = start_update("{steps: [{share: 50%, hold: manual}]}")
+    info = describe_roles(Schedule(after(play, 1).outcome.data), {}, [])["site"]
+    assert (info.wait_info, info.update.waits_for) == (WaitInfo("operator"), "somebody to run `manor proceed -p site`")
+
+
 def test_a_pause_keeps_the_phase():
     play = start_update("{steps: [{share: 50%, hold: manual}]}")
     after(play, 1)
@@ -77,14 +83,14 @@ def test_a_pause_keeps_the_phase():
         ({"hold_ts": 1, "switched_ts": 2, "paused_ts": 3}, Phase.SWITCHED),
         ({"only_migrations": True}, Phase.MIGRATING),
         ({"only_migrations": True, "backward": True}, Phase.REVERTING),
-        ({"hold_ts": 1, "backward": True}, Phase.REVERTING),
+        ({"paused_ts": 1, "backward": True}, Phase.REVERTING),
     ],
 )
 def test_the_phase_is_derived_and_never_stored(stored, phase):
     document = {"id": "1-v2", "source": "a", "target": "b", "started_ts": 1} | stored
-    update = msgspec.convert(document, role_state.Update)
-    assert update.phase is phase
-    assert msgspec.to_builtins(update) == document
+    state = role_state.read_role_state({"version": "v1", "version_ts": 0, "slots": {}, "update": document})
+    assert state.phase is phase
+    assert role_state.store_role_state(state)["update"] == document
 
 
 @pytest.mark.parametrize("extra", [{}, {"phase": "unheard of"}], ids=["older node", "newer node"])

@@ -4,7 +4,6 @@ import copy
 import functools
 from collections import Counter
 
-import msgspec
 import numpy as np
 
 from manor.cantal.promql.engine import Evaluation, Steps
@@ -13,7 +12,7 @@ from manor.cantal.store.series import Columns, SeriesTable, labels_of
 from manor.cantal.store.store import Store
 from manor.model.ingress.hangs import HUNG, STALLED
 from manor.model.ingress.outcomes import METRIC, OUTCOMES, REFUSALS_METRIC
-from manor.model.role_state import RoleState
+from manor.model.role_state import read_role_state
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import Schedule
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input, simulate
@@ -51,7 +50,7 @@ class WatchedProject:
 
     @property
     def state(self):
-        return msgspec.convert(self.play.schedule["state"]["shop"], RoleState)
+        return read_role_state(self.play.schedule["state"]["shop"])
 
     @property
     def verdict(self):

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from manor.model.declaration import PerNode, Role, Scaled
 from manor.model.release import ReleaseSpec
-from manor.model.role_state import RoleState, Slot, Update
+from manor.model.role_state import ForwardUpdate, RoleState, Slot
 from manor.model.rules.role import RoleRound
 from manor.model.versions import Versions
 from manor.model.volumes.pin import VolumePin
@@ -70,7 +70,7 @@ def forecast_update(
         version=source.version,
         version_ts=0,
         slots={"a": source, "b": target},
-        update=Update(id="forecast", source="a", target="b", started_ts=0),
+        update=ForwardUpdate(id="forecast", source="a", target="b", started_ts=0),
         databases=dict(databases),
         listening=dict(listening),
     )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from manor.model.reports import Instance
-from manor.model.role_state import Update
+from manor.model.role_state import AdvancingUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports
 from manor.model.updates.deadlines import NOTICE_MS, deadline, is_awaited, max_wait_ms, start_limit_ms, up_timeout_ms
@@ -29,10 +29,11 @@ class Start(NamedTuple):
 def note_evidence(role: RoleRound, update: Update) -> None:
     note_excused_starts(role, update)
     track_previous_owner(role, update)
-    note_unready(role, update)
+    if not isinstance(update, RevertingUpdate):
+        note_unready(role, update)
 
 
-def find_faults(role: RoleRound, update: Update) -> list[Fault]:
+def find_faults(role: RoleRound, update: AdvancingUpdate) -> list[Fault]:
     """Return all that speaks against the new instances, the most telling first."""
     unhealthy = why_unhealthy(role)
     return [

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 
 from manor.model.network.expected_ports import ListeningPorts
 from manor.model.reports import Instance
-from manor.model.responses import Phase
-from manor.model.role_state import Update
+from manor.model.role_state import AdvancingUpdate
 from manor.model.rules.port_evidence import expected_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import instance_reports
@@ -20,17 +19,16 @@ from manor.model.updates.excuses import find_unplanned_outages
 from manor.model.updates.faults import Fault, FaultKind
 
 
-def note_unready(role: RoleRound, update: Update) -> None:
+def note_unready(role: RoleRound, update: AdvancingUpdate) -> None:
     """Record since when each daemon has had a new instance that listens, but has not passed its check."""
-    is_judged = update.phase is not Phase.REVERTING and not update.is_paused
-    daemons = role.changed_daemons(update.target) if is_judged else []
+    daemons = [] if update.is_paused else role.changed_daemons(update.target)
     unready = [daemon for daemon in daemons if any(_listening_but_unready(role, update, daemon))]
     if unready and find_unplanned_outages(role, unready):
         unready = []
     update.unready_ts = {daemon: update.unready_ts.get(daemon, role.now) for daemon in unready}
 
 
-def find_failing_checks(role: RoleRound, update: Update) -> Iterator[Fault]:
+def find_failing_checks(role: RoleRound, update: AdvancingUpdate) -> Iterator[Fault]:
     """Yield the daemons whose new instances evidently fail their health check."""
     for daemon, since in update.unready_ts.items():
         evident_at = deadline(role, since, start_limit_ms(role, daemon, is_suspect=True))
@@ -40,7 +38,7 @@ def find_failing_checks(role: RoleRound, update: Update) -> Iterator[Fault]:
                 yield Fault(FaultKind.BROKEN, daemon, f"fails its health check on {host}: {instance.error}; {remedy}")
 
 
-def _listening_but_unready(role: RoleRound, update: Update, daemon: str) -> Iterator[tuple[str, Instance]]:
+def _listening_but_unready(role: RoleRound, update: AdvancingUpdate, daemon: str) -> Iterator[tuple[str, Instance]]:
     """Yield the starting instances without a volume that have opened their predecessor's ports, with their nodes."""
     expected = expected_ports(role, daemon)
     if expected is None or role.state.slots[update.target].daemons[daemon].volumes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from manor.model.responses import Phase
-from manor.model.role_state import Update
+from manor.model.role_state import Update, UpdateFault
 
 
 class UpdateState(Enum):
@@ -36,13 +36,13 @@ def state_of(update: Update) -> UpdateState:
         return UpdateState.REVERTING
     if update.is_paused:
         return UpdateState.PAUSED
-    if update.unready is None:
+    if (fault := update.fault) is None:
         return UpdateState.STARTING
-    if update.kept_because is None:
+    if fault.kept_because is None:
         return UpdateState.DECIDING
-    if update.awaits_data:
+    if fault.awaits_data:
         return UpdateState.WAITING
-    return UpdateState.KEPT if update.given_up is None else UpdateState.GIVEN_UP
+    return UpdateState.KEPT if fault.given_up is None else UpdateState.GIVEN_UP
 
 
 def is_replaceable(update: Update) -> bool:
@@ -52,13 +52,20 @@ def is_replaceable(update: Update) -> bool:
 
 def enter_state(update: Update, state: UpdateState, subject: str, reason: str | None = None, fault: str = "") -> None:
     """Store one of the four states of an update with a fault. `reason` says why it is not rolled back."""
-    update.unready = subject
-    update.kept_because = reason
-    update.awaits_data = state in (UpdateState.DECIDING, UpdateState.WAITING)
-    update.given_up = fault if state is UpdateState.GIVEN_UP else None
+    update.fault = UpdateFault(
+        subject=subject,
+        kept_because=reason,
+        awaits_data=state in (UpdateState.DECIDING, UpdateState.WAITING),
+        given_up=fault if state is UpdateState.GIVEN_UP else None,
+        is_overdue=update.fault is not None and update.fault.is_overdue,
+    )
+
+
+def kept_because(update: Update) -> str | None:
+    """Return why an update is not rolled back in spite of a fault, once that has been decided."""
+    return None if update.fault is None else update.fault.kept_because
 
 
 def clear_fault(update: Update) -> None:
     """Return to STARTING, as far as these fields go."""
-    update.unready = update.kept_because = update.given_up = update.awaited_observation = None
-    update.awaits_data = update.is_overdue = False
+    update.fault = update.awaited_observation = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 
 from manor.model.schedule_parts import RolePart, Schedule
+from manor.model.updates.states import kept_because
 
 
 def release_of_data(schedule: Schedule, key: str) -> str:
@@ -90,7 +91,7 @@ def _roles_sharing(schedule: Schedule, keys: Iterable[str]) -> dict[str, RolePar
 def _kept_release(schedule: Schedule, project: str) -> str | None:
     """Return the version of an update that is not rolled back although it has a fault."""
     state = schedule.state_of(project)
-    if state is None or state.update is None or state.update.rollback or state.update.kept_because is None:
+    if state is None or state.update is None or state.update.rollback or kept_because(state.update) is None:
         return None
     return state.slots[state.update.target].version
 

@@ -7,7 +7,8 @@ The state counts the steps in `clock_shift_ms`, by which schedules from before a
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +16,15 @@ from msgspec.structs import replace
 
 from manor.host.kernel.clock import STEP_MIN_MS
 from manor.model.network.service_map import Backend, MovedPort, Pause, ServiceMap
-from manor.model.role_state import ClusterState, Cron, Rebalancing, RoleState, Scaling
+from manor.model.role_state import (
+    ClusterState,
+    Cron,
+    Rebalancing,
+    RoleState,
+    Scaling,
+    read_role_state,
+    store_role_state,
+)
 from manor.model.schedule import Envelope, found_at
 from manor.model.schedule_parts import Schedule
 from manor.model.verdict import Verdict
@@ -79,11 +88,11 @@ def _limited(envelope: Envelope, by_ms: int, wall_ms: int) -> int:
 def _moved_schedule(envelope: Envelope, by_ms: int, *, has_role_state: bool) -> Envelope:
     data = dict(envelope.data)
     if "network" in data:
-        data["network"] = _moved_document(data["network"], ServiceMap, by_ms)
+        data["network"] = _moved_document(data["network"], partial(msgspec.convert, type=ServiceMap), by_ms)
     if has_role_state:
         states = data.get("state") or {}
         data["state"] = {
-            name: _moved_document(state, RoleState, by_ms) for name, state in states.items() if name != _CLUSTER
+            name: _moved_document(state, read_role_state, by_ms) for name, state in states.items() if name != _CLUSTER
         }
         data["state"][_CLUSTER] = msgspec.to_builtins(_moved_cluster(Schedule(envelope.data).cluster, by_ms))
     return replace(envelope, timestamp=envelope.timestamp + by_ms, data=data)
@@ -95,10 +104,12 @@ def _moved_cluster(cluster: ClusterState, by_ms: int) -> ClusterState:
     return moved
 
 
-def _moved_document(document: Any, kind: type, by_ms: int) -> Any:
+def _moved_document(document: Any, read: Callable[[Any], object], by_ms: int) -> Any:
     """Return a part of a schedule with its times moved. One that cannot be read stays as it is."""
     with contextlib.suppress(msgspec.ValidationError):
-        return msgspec.json.decode(msgspec.json.encode(_moved(msgspec.convert(document, kind), by_ms)))
+        moved = _moved(read(document), by_ms)
+        stored = store_role_state(moved) if isinstance(moved, RoleState) else moved
+        return msgspec.json.decode(msgspec.json.encode(stored))
     return document
 
 

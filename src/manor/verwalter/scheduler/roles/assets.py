@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from manor.model.ingress.assets import AssetSource, parse_assets, protection_digest, sources_digest
-from manor.model.role_state import Slot
+from manor.model.role_state import RevertingUpdate, Slot
 from manor.model.rules.handover import routes_in_slot
 from manor.model.rules.role import RoleRound
 
@@ -47,7 +47,8 @@ def _sources_of(role: RoleRound, daemon: str) -> Iterator[AssetSource]:
             source = AssetSource(setup.image, setting, _protection_in(role, slot), role.entry(daemon, name))
             update = role.state.update
             if update is not None and name == update.shrinking and not role.is_unchanged(daemon):
-                source = replace(source, fate="withdrawn" if update.backward or update.rollback else "replaced")
+                is_withdrawn = isinstance(update, RevertingUpdate) or update.rollback
+                source = replace(source, fate="withdrawn" if is_withdrawn else "replaced")
             yield source
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from manor.model.data_observation import DataObservation, DataRequest, merge_observations
-from manor.model.role_state import DataCheck, LeftData, Update, Watch
+from manor.model.role_state import AdvancingUpdate, DataCheck, LeftData, Update, Watch
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
 from manor.model.updates.comparison import compare, find_doubt, update_commands, written_volumes
@@ -115,7 +115,7 @@ def _begin(role: RoleRound, update: Update) -> None:
     is_compose = role.release_in(update.target).project is not None
     previous = state.data_check or DataCheck()
     check = DataCheck(update=update.id, count=previous.count, latest=replace(previous.latest, data_sign=""))
-    has_started = bool(update.goals or update.step or update.run)
+    has_started = bool(update.goals or update.step or (isinstance(update, AdvancingUpdate) and update.run))
     if not is_compose or not _volume_hosts(role) or has_started or update.rollback:
         _add_findings(role, doubt="the data was not observed during an update")
         state.data_check = check if state.left_data or is_compose else None

@@ -124,7 +124,8 @@ def _keep(role: RoleRound, update: Update, fault: Fault, faults: Sequence[Fault]
         # Its work would not be seen, so a command goes on waiting. A database may load its files for hours.
         state = UpdateState.KEPT if is_out_of_time and daemon not in role.state.databases else UpdateState.WAITING
     enter_state(update, state, daemon, data.reason, fault.text if fault.subject == daemon else f"is not ready: {fault}")
-    update.is_overdue = state is UpdateState.GIVEN_UP or (
+    assert update.fault is not None
+    update.fault.is_overdue = state is UpdateState.GIVEN_UP or (
         since is not None and _is_overdue(role, update, daemon, since)
     )
     is_deadline_open = data.kind is Data.WORKING and role.now < fault.due_ts

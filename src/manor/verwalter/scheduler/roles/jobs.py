@@ -18,7 +18,7 @@ import msgspec
 from manor.model import cron
 from manor.model.declaration import Command
 from manor.model.reports import ENDED
-from manor.model.role_state import LONG_RUN_MS, Cron, Run
+from manor.model.role_state import LONG_RUN_MS, AdvancingUpdate, Cron, Run
 from manor.model.rules.host_paths import describe_homes, home_nodes
 from manor.model.rules.node_usage import tie_value
 from manor.model.rules.nodes import Node
@@ -218,7 +218,7 @@ def outcome(role: RoleRound, id: str) -> Outcome | None:
 def forget_ended(role: RoleRound) -> None:
     """Log and drop finished runs that no update is waiting for."""
     update = role.state.update
-    awaited = {role.state.preparing_run, update.run if update is not None else None}
+    awaited = {role.state.preparing_run, update.run if isinstance(update, AdvancingUpdate) else None}
     left = {}
     for id, run in role.state.runs.items():
         ended = outcome(role, id)

@@ -15,7 +15,18 @@ from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import EVERY_SERVICE, Maintenance
 from manor.model.overtaking import Checked
 from manor.model.responses import Phase
-from manor.model.role_state import ClusterState, Failure, Override, RoleState, Update, schedule_key
+from manor.model.role_state import (
+    AdvancingUpdate,
+    ClusterState,
+    Failure,
+    ForwardUpdate,
+    MigrationUpdate,
+    Override,
+    RoleState,
+    Update,
+    has_only_migrations,
+    schedule_key,
+)
 from manor.model.rules import one_writer
 from manor.model.rules.role import RoleRound
 from manor.model.schedule import COUNT_MAX
@@ -165,7 +176,9 @@ def _resume(role: RoleRound, _action: actions.Resume) -> str:
     update = _running(role)
     if not update.is_paused:
         raise ActionRefused("the update is not paused")
-    update.paused_ts, update.reason, update.run, update.goal_ts = None, None, None, role.now
+    update.paused_ts, update.reason, update.goal_ts = None, None, role.now
+    if isinstance(update, AdvancingUpdate):
+        update.run = None
     return "update resumed"
 
 
@@ -243,7 +256,7 @@ def _require_images(role: RoleRound, version: str) -> None:
 
 def _proceed(role: RoleRound, _action: actions.Proceed) -> str:
     update = _running(role)
-    if not update.is_holding:
+    if not isinstance(update, ForwardUpdate) or not update.is_holding:
         raise ActionRefused("the update is not waiting at a `hold`")
     update.proceed = True
     return "update proceeds"
@@ -335,13 +348,11 @@ def _migrate(role: RoleRound, action: actions.Migrate) -> str:
     if not unmigrated_volumes(role):
         return "the migrations have run already"
     _end_lingering_update(role)
-    if state.preparing_ts is not None or (state.update is not None and state.update.only_migrations):
+    if state.preparing_ts is not None or (state.update is not None and has_only_migrations(state.update)):
         return "the migrations are running already"
     if state.update is not None:
         raise ActionRefused("an update is running; wait until it ends")
-    slots.begin(role, state.version)
-    if (update := role.state.update) is not None:
-        update.only_migrations = True
+    slots.begin(role, state.version, kind=MigrationUpdate)
     return f"migrations of {state.version}"
 
 

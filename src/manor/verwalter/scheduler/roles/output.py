@@ -21,7 +21,7 @@ from manor.model.network.expected_ports import ExpectedPorts
 from manor.model.project_section import PROJECT_KEY
 from manor.model.responses import Phase
 from manor.model.role_errors import RoleError
-from manor.model.role_state import Failure, Setup
+from manor.model.role_state import Failure, Setup, store_role_state
 from manor.model.rules import pacing
 from manor.model.rules.daemon_ports import listening_ports, routes_with_ports
 from manor.model.rules.handover import is_predecessor, moved_ports, routes_for_both, standby_routes
@@ -145,7 +145,7 @@ def part_of(role: RoleRound, placed: Mapping[str, Placed], newest: Mapping[str, 
         if host in role.nodes and role.nodes[host].state != "dead"
     }
     reasons = _reasons(role, placed, newest) if explain else {}
-    return Part(part, nodes, msgspec.to_builtins(state), sorted(images), reasons, metric_queries(role))
+    return Part(part, nodes, store_role_state(state), sorted(images), reasons, metric_queries(role))
 
 
 def removed_part(role: RoleRound) -> Part:
@@ -166,7 +166,7 @@ def removed_part(role: RoleRound) -> Part:
     return Part(
         variables,
         {host: msgspec.to_builtins(NodePart(daemons={}, commands={}, active=state.slot)) for host in state.hosts},
-        msgspec.to_builtins(state),
+        store_role_state(state),
     )
 
 
@@ -249,7 +249,8 @@ def _given_up(role: RoleRound) -> dict[str, str]:
         failed = {command: f"failed: {text}" for command, text in role.state.preparing_errors.items()}
         failed |= {daemon: "has failed" for daemon, ended in role.state.completed.items() if ended.has_failed}
         return failed | {fault.subject: fault.text for fault in find_wrong_ports(role)}
-    return {} if update.unready is None or update.given_up is None else {update.unready: update.given_up}
+    fault = update.fault
+    return {} if fault is None or fault.given_up is None else {fault.subject: fault.given_up}
 
 
 def _describe_failure(failure: Failure) -> responses.FailedVersion:
@@ -343,6 +344,7 @@ def _update(role: RoleRound) -> responses.Update:
     update, steps = role.state.update, role.declaration.steps
     assert update is not None
     step = steps[update.step] if update.step < len(steps) else EVERYTHING
+    fault = update.fault
     shown = responses.Update(
         from_=role.state.slots[update.source].version,
         to=role.state.slots[update.target].version,
@@ -354,13 +356,13 @@ def _update(role: RoleRound) -> responses.Update:
         rollback=update.rollback or UNSET,
         holding=update.is_holding or UNSET,
         awaits_fix=is_replaceable(update) or UNSET,
-        overdue=update.unready if update.unready and update.is_overdue else UNSET,
+        overdue=fault.subject if fault is not None and fault.subject and fault.is_overdue else UNSET,
     )
-    if update.unready is None or update.kept_because is None or update.phase is Phase.REVERTING:
+    if fault is None or fault.kept_because is None or update.phase is Phase.REVERTING:
         return shown
-    is_daemon = update.unready in role.state.slots[update.target].daemons
-    entry = role.entry(update.unready, update.target) if is_daemon else update.unready
-    return msgspec.structs.replace(shown, unready=update.unready, unready_entry=entry, kept_because=update.kept_because)
+    is_daemon = fault.subject in role.state.slots[update.target].daemons
+    entry = role.entry(fault.subject, update.target) if is_daemon else fault.subject
+    return msgspec.structs.replace(shown, unready=fault.subject, unready_entry=entry, kept_because=fault.kept_because)
 
 
 def _on_node(role: RoleRound, host: str, newest: Mapping[str, Any], layers: Mapping[str, Counts]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from manor.model.responses import Phase
-from manor.model.role_state import Failure
+from manor.model.role_state import AdvancingUpdate, Failure, as_reverting
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import any_cannot_start
 from manor.model.rules.volume_groups import pinned_hosts
@@ -176,11 +176,11 @@ def _revert(role: RoleRound, why: str | None, entries: Sequence[str]) -> None:
     if update.phase is Phase.SWITCHED:
         slots.finish(role, update.source)
         return
-    if update.run is not None:
+    if isinstance(update, AdvancingUpdate) and update.run is not None:
         jobs.cancel_unless_started(role, update.run)
+    state.update = update = as_reverting(update)
     clear_fault(update)
-    update.backward, update.paused_ts, update.reason = True, None, why
-    update.goals, update.goal_ts, update.run, update.hold_ts = {}, role.now, None, None
+    update.paused_ts, update.reason, update.goals, update.goal_ts = None, why, {}, role.now
     role.complete, role.wait = False, None
     role.refresh_role()
     role.say(f"rolling back to {source.version}{f': {why}' if why else ''}")

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from manor.model.responses import Phase
-from manor.model.role_state import Update
+from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
 from manor.model.updates.deadlines import up_timeout_ms
 from manor.model.updates.detectors import find_faults, find_stall, find_starts, note_evidence
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.health_query import find_health_wait
-from manor.model.updates.states import UpdateState, clear_fault, state_of
+from manor.model.updates.states import UpdateState, clear_fault, kept_because, state_of
 from manor.model.updates.waits import Clock, Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
@@ -33,11 +33,12 @@ def advance(role: RoleRound) -> None:
     note_evidence(role, update)
     if update.is_paused:
         _stay_paused(role, update)
-    elif update.phase is not Phase.REVERTING:
+    elif isinstance(update, AdvancingUpdate):
         _go_forward(role, update)
     # If it has just failed, reverting starts in the same round.
-    if role.state.phase is Phase.REVERTING and not update.is_paused:
-        # A schedule stored by 1.0.0 or earlier may still have one.
+    update = role.state.update
+    if isinstance(update, RevertingUpdate) and not update.is_paused:
+        # A fault remains from a pause that was too long, or from a schedule stored by 1.0.0 or earlier.
         clear_fault(update)
         wait = go_back(role, update)
         _show(role, wait)
@@ -57,7 +58,7 @@ def _stay_paused(role: RoleRound, update: Update) -> None:
         judge_update(role, update, [Fault(FaultKind.LONG_PAUSE, "", "it was paused for too long")])
 
 
-def _go_forward(role: RoleRound, update: Update) -> None:
+def _go_forward(role: RoleRound, update: AdvancingUpdate) -> None:
     """Take the steps that are due, unless a new instance has failed, and act on the faults."""
     if has_locked_volume(role):
         _suspend_timeout(role, update)
@@ -74,12 +75,12 @@ def _go_forward(role: RoleRound, update: Update) -> None:
     if wait is not None and wait.clock is Clock.RUNS and not _may_lack_images(role, update):
         faults[:0] = find_stall(role, update, wait)
     judge_update(role, update, faults)
-    if role.state.update is not None:
+    if role.state.update is update:
         _wait(role, update, wait)
 
 
-def _take_steps(role: RoleRound, update: Update) -> Wait | None:
-    if update.phase is Phase.MIGRATING:
+def _take_steps(role: RoleRound, update: AdvancingUpdate) -> Wait | None:
+    if isinstance(update, MigrationUpdate):
         wait = run_migrations(role, update)
         if wait is None:
             finish(role, update.source)
@@ -93,13 +94,13 @@ def _take_steps(role: RoleRound, update: Update) -> Wait | None:
     return wait
 
 
-def _find_failed_job(role: RoleRound, update: Update) -> Iterator[Fault]:
+def _find_failed_job(role: RoleRound, update: AdvancingUpdate) -> Iterator[Fault]:
     ended = None if update.run is None else jobs.outcome(role, update.run)
     if ended is not None and not ended.ok:
         yield Fault(FaultKind.FAILED_JOB, role.declaration.steps[update.step].run or "", f"failed: {ended.text}")
 
 
-def _may_lack_images(role: RoleRound, update: Update) -> bool:
+def _may_lack_images(role: RoleRound, update: AdvancingUpdate) -> bool:
     """Return whether the time for the delivery of images is still running. It has its own limit."""
     if update.image_ts is None:
         return False
@@ -110,14 +111,15 @@ def _may_lack_images(role: RoleRound, update: Update) -> bool:
 def _wait(role: RoleRound, update: Update, wait: Wait | None) -> None:
     """Show what an update waits for once it has been judged, and suspend its deadline if that is not its fault."""
     state = state_of(update)
-    if state in (UpdateState.PAUSED, UpdateState.REVERTING):
+    if state is UpdateState.PAUSED:
         return
     # A start that is kept has a deadline of its own, which a new leader cannot see until the node has reported.
-    is_start_kept = update.kept_because is not None and any(find_starts(role, update))
+    reason = kept_because(update)
+    is_start_kept = reason is not None and any(find_starts(role, update))
     if is_start_kept or (wait is not None and wait.clock is Clock.SUSPENDED):
         _suspend_timeout(role, update)
-    if update.unready is not None and update.kept_because is not None and not update.rollback:
-        _show(role, Wait(WaitKind.DATA, update.unready, reason=update.kept_because))
+    if update.fault is not None and reason is not None and not update.rollback:
+        _show(role, Wait(WaitKind.DATA, update.fault.subject, reason=reason))
     _show(role, wait)
     if state is UpdateState.DECIDING:
         _show(role, Wait(WaitKind.FINGERPRINT))
@@ -143,7 +145,7 @@ def _suspend_timeout(role: RoleRound, update: Update) -> None:
 def complete(role: RoleRound) -> None:
     """End an update whose new instances are all ready, once those of the role's partners are too."""
     update = role.state.update
-    if update is None or not role.complete:
+    if not isinstance(update, ForwardUpdate) or not role.complete:
         return
     for other in role.partners if role.incoming_version is not None else ():
         if will_join(other, role) or (other.incoming_version not in (None, other.state.version) and not other.complete):
@@ -159,7 +161,7 @@ def complete(role: RoleRound) -> None:
     _keep_old(role, update)
 
 
-def _keep_old(role: RoleRound, update: Update) -> None:
+def _keep_old(role: RoleRound, update: ForwardUpdate) -> None:
     assert update.switched_ts is not None
     ends_at = update.switched_ts + int(role.declaration.update.keep_old * 1000)
     _show(role, Wait(WaitKind.OLD_INSTANCES, until=ends_at))

@@ -18,7 +18,7 @@ import msgspec
 from manor.model.declaration import Pin
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Phase
-from manor.model.role_state import Failure, Slot, Update
+from manor.model.role_state import AdvancingUpdate, Failure, ForwardUpdate, Slot, Update, has_only_migrations
 from manor.model.rules.nodes import COMPLETED, READY
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.starts import instance_reports
@@ -29,7 +29,14 @@ HISTORY_MAX: Final = 50
 _FAILURES_KEPT: Final = 20
 
 
-def begin(role: RoleRound, version: str, *, auto: bool = False, restart: Container[str] = ()) -> None:
+def begin(
+    role: RoleRound,
+    version: str,
+    *,
+    auto: bool = False,
+    restart: Container[str] = (),
+    kind: type[AdvancingUpdate] = ForwardUpdate,
+) -> None:
     """Start an update to a version, possibly the current one. Daemons in `restart` are replaced even if unchanged."""
     state, target = role.state, other_slot(role.state.slot)
     state.restart_error = None
@@ -45,7 +52,7 @@ def begin(role: RoleRound, version: str, *, auto: bool = False, restart: Contain
         state.preparing_errors = {}
         return
     _fill(role, target, version, restart=restart)
-    state.update = Update(
+    state.update = kind(
         id=f"{role.now}-{version}",
         source=state.slot,
         target=target,
@@ -79,7 +86,7 @@ def finish(role: RoleRound, slot: str) -> None:
     if slot == update.target:
         state.version_ts, state.rejected_setups = role.now, {}
         role.say(f"updated {source} -> {target}" if source != target else f"all instances of {target} are new")
-    elif update.only_migrations:
+    elif has_only_migrations(update):
         role.say(f"the migrations of {source} have ended: {state.restart_error or 'done'}")
     else:
         role.say(f"back on {source}")

@@ -16,7 +16,7 @@ from manor.model.declaration import Step
 from manor.model.names import name_nodes
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Phase
-from manor.model.role_state import Update
+from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.handover import awaits_ingress, find_nodes_without_protection
 from manor.model.rules.one_writer import find_exiting_worker
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
@@ -36,7 +36,7 @@ IMAGES_WITHIN_MS: Final = 120_000
 EVERYTHING: Final = Step(share=100.0)
 
 
-def go_forward(role: RoleRound, update: Update) -> Wait | None:
+def go_forward(role: RoleRound, update: ForwardUpdate) -> Wait | None:
     """Take all steps that can be taken now. Returns None once the new instances have replaced the old ones."""
     steps = role.declaration.steps
     wait = find_partner_migrations(role)
@@ -56,12 +56,12 @@ def go_forward(role: RoleRound, update: Update) -> Wait | None:
     return wait
 
 
-def go_back(role: RoleRound, update: Update) -> Wait | None:
+def go_back(role: RoleRound, update: RevertingUpdate) -> Wait | None:
     """Bring the old instances back. Returns None once they are ready."""
     return _reach(role, update, 100.0)
 
 
-def run_migrations(role: RoleRound, update: Update) -> Wait | None:
+def run_migrations(role: RoleRound, update: MigrationUpdate) -> Wait | None:
     """Run the remaining migrations of an update that replaces no instance."""
     for command in migrations_of(role)[update.step :]:
         if (wait := _run(role, update, command)) is not None:
@@ -80,12 +80,14 @@ def find_partner_migrations(role: RoleRound) -> Wait | None:
     return None
 
 
-def _next_step(role: RoleRound, update: Update) -> None:
+def _next_step(role: RoleRound, update: AdvancingUpdate) -> None:
     update.step, update.step_ts, update.goal_ts = update.step + 1, role.now, role.now
-    update.run, update.hold_ts, update.proceed = None, None, False
+    update.run = None
+    if isinstance(update, ForwardUpdate):
+        update.hold_ts, update.proceed = None, False
 
 
-def _run(role: RoleRound, update: Update, command: str) -> Wait | None:
+def _run(role: RoleRound, update: AdvancingUpdate, command: str) -> Wait | None:
     """Start the step's command if needed. Returns None once it has succeeded."""
     if update.run is None:
         if (wait := _start_dependencies(role, update, command)) is not None:
@@ -125,7 +127,7 @@ def is_up(role: RoleRound, daemon: str) -> bool:
     return ready > 0 or (completion is not None and not completion.has_failed)
 
 
-def _hold(role: RoleRound, update: Update, hold_s: float) -> Wait | None:
+def _hold(role: RoleRound, update: ForwardUpdate, hold_s: float) -> Wait | None:
     """Begin a canary's `hold`, or blue-green's `verify`. Returns None once it has passed."""
     if update.hold_ts is None:
         update.hold_ts = role.now
@@ -142,7 +144,7 @@ def _hold(role: RoleRound, update: Update, hold_s: float) -> Wait | None:
 
 def _reach(role: RoleRound, update: Update, share: float, daemons: Sequence[str] = ()) -> Wait | None:
     """Raise the goals of the changed daemons. Returns None once that share of each is ready in the growing slot."""
-    if update.phase is not Phase.REVERTING and (wait := _await_images(role, update)) is not None:
+    if isinstance(update, AdvancingUpdate) and (wait := _await_images(role, update)) is not None:
         return wait
     waits: list[Wait] = []
     # A daemon that restarts with another waits for that one, except in a revert, which has no time to lose.
@@ -255,7 +257,7 @@ def _daemon_reached(
     )
 
 
-def _await_images(role: RoleRound, update: Update) -> Wait | None:
+def _await_images(role: RoleRound, update: AdvancingUpdate) -> Wait | None:
     """Wait up to two minutes for eligible nodes that lack a new image, and for any without assets or protection."""
     slot = update.target
     lacking = set()
