@@ -36,9 +36,9 @@ from manor.data.backup.continuous.model import Listing, Stream
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.continuous.spool import Spool
 from manor.data.backup.continuous.uploader import UPLOAD_EVERY_S, Uploader
-from manor.data.backup.model import BackupSnapshot
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.restic import Restic
+from manor.data.backup.snapshots import BackupSnapshot, IncrementBackup
 from manor.host.backup_settings import WINDOW_S, BackupConfig, Repository
 from tests.data.backup.places import node_at
 
@@ -145,7 +145,7 @@ class _Week:
         """Return the times of the increments that the retention keeps."""
         times = range(self.since, self.until, int(1000 * increments.EVERY_S))
         identity = {"volume": _UPLOADS, "node": "", "cluster": "", "method": "live"}
-        listing = Listing(increments=[BackupSnapshot(id=str(at), time=at, sequence=at, **identity) for at in times])
+        listing = Listing(increments=[IncrementBackup(id=str(at), time=at, sequence=at, **identity) for at in times])
         expired = retention.expired(listing, now=self.until, window_ms=_WINDOW_MS, keeps_last=True)
         return [at for at in times if str(at) not in expired]
 

@@ -1,15 +1,14 @@
 """Which snapshot a restore uses, and when a backup is due."""
 
 from manor.data.backup.due import RETRY_AFTER_MS, is_due
-from manor.data.backup.model import RECOVERY_WITHIN_MS, BackupSnapshot, choose_snapshot
+from manor.data.backup.model import RECOVERY_WITHIN_MS, choose_snapshot
+from manor.data.backup.snapshots import FileBackup
 from manor.model.backup_status import BackupFailure, VolumeBackupStatus
 
 
 def snapshot(cluster, time, **fields):
     since = 100 if cluster == "new" else 0
-    return BackupSnapshot(
-        id="", time=time, volume="a/b", node="n", cluster=cluster, method="live", since=since, **fields
-    )
+    return FileBackup(id="", time=time, volume="a/b", node="n", cluster=cluster, method="live", since=since, **fields)
 
 
 def chosen(snapshots, at=1000, now=1000):

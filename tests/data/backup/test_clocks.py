@@ -13,8 +13,8 @@ from manor.data.backup import daemon, drill, history, paused_copy, take
 from manor.data.backup.choice.newest import find_newest
 from manor.data.backup.due import is_due
 from manor.data.backup.history import UnclearChoice, expired
-from manor.data.backup.model import STORED
 from manor.data.backup.pending_swap import is_being_replaced
+from manor.data.backup.snapshots import STORED
 from manor.host.volumes.disk.volume import Volume
 from manor.model.backup_status import Drill, VolumeBackupStatus
 from manor.model.volumes.pin import RestorePoint

@@ -74,7 +74,7 @@ def test_a_volume_that_was_deleted_meanwhile_is_an_error_of_its_own():
 
 
 def test_a_backup_that_may_not_restore_is_a_failure(monkeypatch):
-    response = Response(snapshots=[taken(1, method=UNSAFE)], doubt="the files of etcd were copied while in use")
+    response = Response(records=[taken(1, method=UNSAFE).record()], doubt="the files of etcd were copied while in use")
     monkeypatch.setattr(BackupNodes, "call", lambda *_: response)
     with pytest.raises(ManorError, match="copied while in use"):
         BackupNodes(SimpleNamespace(pins=lambda: {KEY: pin()})).back_up(KEY)

@@ -48,8 +48,8 @@ def test_the_backup_of_a_deleted_volume_stays_until_it_is_removed(node):  # noqa
         ("first", 1, 1),
         ("second", 2, 0),
     ]
-    assert on_node.perform(node, Measure(volume=KEY, snapshot=full)).space.needed >> 20 == 1
-    on_node.perform(node, RemoveSnapshot(snapshot=full))
+    assert on_node.perform(node, Measure(volume=KEY, snapshot=full.record())).space.needed >> 20 == 1
+    on_node.perform(node, RemoveSnapshot(snapshot=full.record()))
     assert node.restic().snapshots(KEY) == [empty]
 
     write_label(file.parent, Label(id="first", generation=1))
@@ -151,11 +151,11 @@ def test_a_backup_that_is_removed_or_without_its_repository_is_no_longer_reporte
     (node.target(KEY).path / "rows").touch()
     *_, last = (take.back_up(node, KEY) for _ in range(3))
     first, second, third = node.restic().snapshots(KEY)
-    on_node.perform(node, RemoveSnapshot(snapshot=second))
+    on_node.perform(node, RemoveSnapshot(snapshot=second.record()))
     assert reported() == (last.time, 0)
-    on_node.perform(node, RemoveSnapshot(snapshot=third))
+    on_node.perform(node, RemoveSnapshot(snapshot=third.record()))
     assert reported()[0] == first.time < last.time < reported()[1]
-    on_node.perform(node, RemoveSnapshot(snapshot=first))
+    on_node.perform(node, RemoveSnapshot(snapshot=first.record()))
     assert reported()[0] is None
 
     last = take.back_up(node, KEY)

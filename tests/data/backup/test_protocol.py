@@ -7,11 +7,12 @@ import msgspec
 import pytest
 
 from manor.data.backup import protocol
-from manor.data.backup.model import BackupSnapshot, LoginTrial
+from manor.data.backup.model import LoginTrial
+from manor.data.backup.snapshots import SnapshotRecord
 from manor.host.backup_settings import Repository
 
 KEY = "shop/data"
-SNAPSHOT = BackupSnapshot(id="a1", time=1, volume=KEY, node="n1", cluster="c", method="files")
+SNAPSHOT = SnapshotRecord(id="a1", time=1, volume=KEY, node="n1", cluster="c", method="files")
 REPOSITORY = Repository(location="/backups", key="k")
 TRIAL = LoginTrial(sandbox="shop", instances=["db-a.0"], variables={})
 REQUESTS = {

@@ -13,11 +13,12 @@ from manor.cli.project import ProjectSelection
 from manor.config.errors import ManorError
 from manor.data.backup.choice.facts import ClusterFacts, RestoreRequest
 from manor.data.backup.history import UnclearChoice, expired
-from manor.data.backup.model import RECOVERY_WITHIN_MS, STORED, BackupSnapshot, PublishedPoint
+from manor.data.backup.model import RECOVERY_WITHIN_MS, PublishedPoint
 from manor.data.backup.protocol import Response
 from manor.data.backup.restore_description import describe_step
 from manor.data.backup.restore_plan import NoBackup, plan_restore
 from manor.data.backup.restore_records import chosen_backups
+from manor.data.backup.snapshots import STORED, SnapshotRecord
 from manor.data.volume_operations import restore
 from manor.model.responses import NodeInfo
 from manor.model.schedule_parts import Schedule
@@ -39,7 +40,7 @@ def taken(hour, of=None, **fields):
     of = of or pin()
     known = {"volume": DATA, "cluster": "own", "method": "paused", "volume_id": of.id, "generation": of.generation}
     known |= {"origin": of.origin, "earlier_origins": of.earlier_origins}
-    return BackupSnapshot(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields)
+    return SnapshotRecord(id=f"{of.host}{hour}", time=hour * HOUR, node=of.host, **known | fields).parse()
 
 
 def facts(snapshots, pins, now=50 * HOUR, **more):
@@ -91,7 +92,7 @@ def test_the_scheduler_says_whether_they_can(has_room, others, node):
         schedule=lambda: Schedule({"state": {"_cluster": {"volumes": pins}}}),
         has_room=lambda _, host: has_room.get(host),
     )
-    listing = Response(id="own", snapshots=[taken(2, pin("dead"), volume=CACHE)])
+    listing = Response(id="own", records=[taken(2, pin("dead"), volume=CACHE).record()])
     nodes = SimpleNamespace(transfer=access, list_all=lambda *_, **__: listing, catch_up=lambda *_: [])
     cluster = restore._gather_facts(nodes, RestoreRequest(name=CACHE), stored_only=False)
     assert steps(cluster, CACHE) == {CACHE: ("dead2", node)}
@@ -196,7 +197,7 @@ def test_a_migration_does_not_miss_the_final_backup_of_the_old_cluster(rehearsed
 
 @pytest.mark.parametrize("method", ["command", "paused"])
 def test_the_plan_says_that_a_dump_replaces_more_than_it_may_have(method):
-    cluster = facts([replace(taken(45), method=method)], {DATA: pin()})
+    cluster = facts([taken(45, method=method)], {DATA: pin()})
     text = describe_step(plan(cluster).steps[0], cluster, None)
     assert ("that the backup command leaves out" in text) == (method == "command")
 
@@ -371,7 +372,7 @@ def test_backup_commands_take_short_names_and_follow_a_switched_project(tmp_path
 def test_restore_remove_and_list_take_short_names(tmp_path, monkeypatch, name, live, backed_up, expected):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "compose.yaml").write_text("name: shop\nservices: {db: {image: db}}\n")
-    listing = Response(snapshots=[SimpleNamespace(volume=key) for key in backed_up])
+    listing = Response(records=[taken(1, volume=key).record() for key in backed_up])
     nodes = SimpleNamespace(transfer=SimpleNamespace(pins=lambda: live), list_all=lambda *_, **__: listing)
     context = SimpleNamespace(options=SimpleNamespace(name=name), project=ProjectSelection())
     assert backed_up_name(context, nodes) == expected

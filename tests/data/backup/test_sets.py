@@ -95,7 +95,7 @@ def test_a_set_stays_whole_while_any_of_its_volumes_keeps_it():
 
 def test_a_backup_that_freezes_a_database_says_for_how_long():
     def describe(method):
-        return Attempt(volume=DATA, snapshot=replace(taken(45), method=method)).describe_success()
+        return Attempt(volume=DATA, snapshot=taken(45, method=method)).describe_success()
 
     assert describe("paused").endswith("(method: paused); this method freezes a running database for up to 10 s")
     assert describe("live") == f"{DATA}: saved as a45 (method: live)"

@@ -112,7 +112,7 @@ class Cluster:
             (node.stored / "site" / name).mkdir(parents=True)
             with tarfile.open(node.stored / "site" / name / "20261224T180000Z.tar.gz", "w:gz") as archive:
                 archive.addfile(tarfile.TarInfo("saved"))
-        return {snapshot.volume: Content(snapshot=snapshot) for snapshot in stored.list_stored(node)}
+        return {snapshot.volume: Content(snapshot=snapshot.record()) for snapshot in stored.list_stored(node)}
 
     def act(self, action, **fields):
         return answer_to(self.play, role="_cluster", action=action, id=ID, **fields)

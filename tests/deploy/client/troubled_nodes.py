@@ -3,8 +3,8 @@
 import msgspec
 
 from manor.cli.nodes import removal
-from manor.data.backup import model as backups
 from manor.data.backup import protocol
+from manor.data.backup.snapshots import SnapshotRecord
 from manor.host.shell import shell_script
 from manor.host.volumes.inspection import InspectedCopy, InspectedInstance, Inspection
 from manor.lithos.commands.boot_override import Overridden
@@ -119,7 +119,7 @@ def add_backups(cluster):
             cluster.note_change(request)
         fields = {"time": cluster.play.now, "volume": VOLUME, "node": WORKER, "cluster": "c", "method": "files"}
         ids = () if isinstance(request, protocol.ListStored) else cluster.backups
-        return protocol.Response(id="c", snapshots=[backups.BackupSnapshot(id=id, **fields) for id in ids])
+        return protocol.Response(id="c", records=[SnapshotRecord(id=id, **fields) for id in ids])
 
     cluster.scripts["backup"] = on_node
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from manor.data.backup import history, restore_plan
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import FileBackup
 from manor.model.views.volumes import Inventory, VolumeInfo
 from manor.model.volumes.coordinator import Coordinator
 from manor.model.volumes.merge import merge_operations, merge_pins, record_epoch
@@ -261,7 +261,7 @@ class World:
         self.expire("second", KEYS[0], pin)
 
     def store(self, cluster, key, pin, time, writes):
-        snapshot = BackupSnapshot(
+        snapshot = FileBackup(
             id=f"{next(self.numbers):08}", time=time, volume=key, node=pin.host, cluster=cluster, method="live",
             since=900 * HOUR, restored=pin.restored, volume_id=pin.id, generation=pin.generation,
         )  # fmt: skip

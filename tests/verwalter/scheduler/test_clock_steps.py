@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from manor.data.backup.model import STORED, BackupSnapshot
+from manor.data.backup.snapshots import STORED, StoredBackup
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.model.reports import Reports
 from manor.model.role_state import Parent, merge_role
@@ -213,8 +213,7 @@ def test_stored_backups_go_on_and_the_last_one_is_the_newest(play, monkeypatch, 
         assert len(made) - before in (2, 3)
 
     files = [
-        BackupSnapshot(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED)
-        for name in sorted(made)
+        StoredBackup(id=name, time=1, volume="site/data", node="n2", cluster="", method=STORED) for name in sorted(made)
     ]
     nodes = BackupNodes(SimpleNamespace(schedule=lambda: Schedule(play.schedule)))
     monkeypatch.setattr(BackupNodes, "inventory", lambda _: SimpleNamespace(volumes={}, live_nodes={"n2"}))

@@ -19,8 +19,8 @@ from manor.data.backup import history
 from manor.data.backup.choice.facts import is_selected
 from manor.data.backup.continuous import moments
 from manor.data.backup.history import THIS_CLUSTER, format_time, short_id
-from manor.data.backup.model import STORED, BackupSnapshot
 from manor.data.backup.protocol import ReadStatus, RemoveSnapshot
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.lookup import require_known
 from manor.data.volume_operations.release_times import fetch_periods
@@ -78,11 +78,12 @@ def list_backups(context: Context, nodes: BackupNodes) -> None:
     for copies in _traced(listing.snapshots, listing.id, pins, now):
         snapshot = copies[0]
         is_own = snapshot.cluster == listing.id
-        is_stored = snapshot.method == STORED
+        is_stored = isinstance(snapshot, StoredBackup)
         place = ",".join(sorted(copy.node for copy in copies)) if is_stored else listing.place
         drill = _drill_result(snapshot, statuses.get(snapshot.volume))
-        document = msgspec.to_builtins(replace(snapshot, cluster="") if is_stored else snapshot)
-        if options.all or (is_stored == options.stored and not snapshot.spare):  # programs expect the ids of one kind
+        document = msgspec.to_builtins((replace(snapshot, cluster="") if is_stored else snapshot).record())
+        # Programs expect the ids of one kind.
+        if options.all or (is_stored == options.stored and not snapshot.is_spare):
             documents.append(document | {"place": place, "drill": drill})
         rows.append([
             snapshot.volume, format_time(snapshot.time), snapshot.method, short_id(snapshot),
@@ -119,7 +120,7 @@ def _traced(
 
 
 def _sets_of_several_volumes(snapshots: Sequence[BackupSnapshot]) -> set[str]:
-    members = {(snapshot.set_id, snapshot.volume) for snapshot in snapshots if snapshot.set_id}
+    members = {(snapshot.in_set, snapshot.volume) for snapshot in snapshots if snapshot.in_set}
     counts = Counter((set_id, key.partition("/")[0]) for set_id, key in members)
     return {set_id for (set_id, _), count in counts.items() if count > 1}
 
@@ -132,9 +133,9 @@ def _note(
     is_deleted = is_own and (pin is None or pin.id not in ("", snapshot.volume_id))
     if is_deleted:
         return "deleted volume"
-    notes = ["spare"] if snapshot.spare else []
-    if snapshot.set_id in shared_sets:
-        notes.append(f"set {snapshot.set_id}")
+    notes = ["spare"] if snapshot.is_spare else []
+    if snapshot.in_set in shared_sets:
+        notes.append(f"set {snapshot.in_set}")
     if snapshot.is_misdated(now):
         notes.append(f"wrong clock: dated {format_time(snapshot.recorded_time)}")
     return ", ".join(notes)
@@ -197,7 +198,7 @@ def remove_backups(context: Context, nodes: BackupNodes) -> None:
     homes = {key: volume.node for key, volume in inventory.volumes.items() if volume.node in inventory.live_nodes}
     for snapshot in doomed:
         # A volume's own node reports which backups it has.
-        node = snapshot.node if snapshot.method == STORED else homes.get(snapshot.volume) or nodes.nearest()
+        node = snapshot.node if isinstance(snapshot, StoredBackup) else homes.get(snapshot.volume) or nodes.nearest()
         with changes.attempt(snapshot.id, f"the backup {short_id(snapshot)} of {snapshot.volume} is deleted"):
-            nodes.call(node, RemoveSnapshot(snapshot=snapshot))
+            nodes.call(node, RemoveSnapshot(snapshot=snapshot.record()))
     print("deleted")

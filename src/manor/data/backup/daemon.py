@@ -15,10 +15,11 @@ from manor.data.backup.continuous.jobs import Job, Outcome
 from manor.data.backup.drill_lock import volumes_being_read
 from manor.data.backup.due import RETRY_AFTER_MS
 from manor.data.backup.leader_contact import is_cut_off
-from manor.data.backup.model import BackupFailed, failure_of, has_passed, is_future
+from manor.data.backup.model import BackupFailed, failure_of, has_passed
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.pending_swap import is_being_replaced
 from manor.data.backup.restore_points import publish_point
+from manor.data.backup.snapshots import is_future
 from manor.data.backup.stored_env import EnvUploads
 from manor.data.backup.take import apply_retention, back_up
 from manor.host.journal import log, log_to_journal, logging_errors

@@ -13,14 +13,14 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from manor.data.backup.model import CLOCK_TOLERANCE_MS, STORED, BackupSnapshot, is_future
+from manor.data.backup.snapshots import CLOCK_TOLERANCE_MS, BackupSnapshot, ReplayedBase, StoredBackup, is_future
 
 
 def correct_times(snapshots: Sequence[BackupSnapshot], now: int | None) -> list[BackupSnapshot]:
     """Return the backups of one volume name in the same order, with corrected times. `now` may be unknown."""
     generations: dict[tuple[str, str, int, bool], list[BackupSnapshot]] = defaultdict(list)
     for snapshot in snapshots:
-        if snapshot.method != STORED and snapshot.replay is None:
+        if not isinstance(snapshot, StoredBackup | ReplayedBase):
             generation = snapshot.cluster, snapshot.volume_id, snapshot.generation, snapshot.is_continuous
             generations[generation].append(snapshot)
     corrected = {}

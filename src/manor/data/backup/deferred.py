@@ -15,8 +15,9 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.data.backup import dumps, isolated
-from manor.data.backup.model import BackupSnapshot, Restored, Target, has_passed
+from manor.data.backup.model import Restored, Target, has_passed
 from manor.data.backup.node import Node, now_ms
+from manor.data.backup.snapshots import BackupSnapshot, DumpBackup, SnapshotRecord
 from manor.host.kernel.file_systems import sync_file_system
 from manor.host.kernel.files import remove_tree
 from manor.host.volumes.disk.volume import Volume
@@ -33,7 +34,7 @@ def _directory(target: Target) -> Path:
 
 def keep(target: Target, snapshot: BackupSnapshot, fetched: Path) -> None:
     """Take over the directory of a downloaded snapshot. Needs the volume's lock."""
-    (fetched / "snapshot.json").write_bytes(msgspec.json.encode(snapshot))
+    (fetched / "snapshot.json").write_bytes(msgspec.json.encode(snapshot.record()))
     discard(target)
     sync_file_system(fetched.rename(_directory(target)))
 
@@ -83,7 +84,7 @@ def load_if_deployed(node: Node, key: str) -> None:
 def _stage(target: Target) -> None:
     kept = _directory(target)
     try:
-        snapshot = msgspec.json.decode((kept / "snapshot.json").read_bytes(), type=BackupSnapshot)
+        snapshot = msgspec.json.decode((kept / "snapshot.json").read_bytes(), type=SnapshotRecord).parse_as(DumpBackup)
     except (FileNotFoundError, msgspec.MsgspecError) as error:
         raise ManorError("this node no longer has the dump; repeat `manor backup restore`") from error
     with Volume(target.path).staging(TRANSFER) as data:

@@ -24,9 +24,10 @@ from manor.data.backup.continuous.model import Listing
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.damage import check_repository, recording
 from manor.data.backup.databases import check_server
-from manor.data.backup.model import BackupSnapshot, StagedNotes, Target, has_passed, is_future
+from manor.data.backup.model import StagedNotes, Target, has_passed
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.restore import fetch, prepare
+from manor.data.backup.snapshots import BackupSnapshot, ReplayedBase, is_future
 from manor.host.backup_settings import NEVER, TRANSFER_WITHIN_S
 from manor.host.databases.sqlite import check_sqlite_files
 from manor.host.databases.survey import find_servers
@@ -149,9 +150,9 @@ def _restore_and_start(node: Node, target: Target, snapshot: BackupSnapshot, dir
     volume = fetched.data.rename(scratch / "restored" / target.name)
     require_found(target, volume)
     done = (
-        f"restored {snapshot.id[:8]}"
-        if snapshot.replay is None
-        else f"replayed the WAL to {history.format_time(snapshot.time)}"
+        f"replayed the WAL to {history.format_time(snapshot.time)}"
+        if isinstance(snapshot, ReplayedBase)
+        else f"restored {snapshot.id[:8]}"
     )
     results = [done, *_describe_logins(notes), *check_sqlite_files(volume)]
     results += _start_service(target, snapshot, scratch, directory / "drill.log")

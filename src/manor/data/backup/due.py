@@ -6,8 +6,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from manor.data.backup.model import has_passed, is_future
+from manor.data.backup.model import has_passed
 from manor.data.backup.sets import scheduled_set
+from manor.data.backup.snapshots import is_future
 from manor.model.backup_status import VolumeBackupStatus
 from manor.model.cron import last_due, next_due
 from manor.model.volumes.pin import VolumePin

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from manor.config.errors import ManorError
 from manor.data.backup.dating import correct_times
-from manor.data.backup.model import RECOVERY_WITHIN_MS, STORED, BackupSnapshot, is_future
+from manor.data.backup.model import RECOVERY_WITHIN_MS
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.pin import VolumePin
 
 THIS_CLUSTER: Final = "this"  # in place of its id
@@ -45,7 +46,7 @@ def format_fraction(ms: int) -> str:
 
 
 def short_id(snapshot: BackupSnapshot) -> str:
-    return snapshot.id if snapshot.method == STORED else snapshot.id[:8]
+    return snapshot.id if isinstance(snapshot, StoredBackup) else snapshot.id[:8]
 
 
 def age_order(snapshot: BackupSnapshot) -> tuple[int, int, int]:
@@ -87,7 +88,7 @@ def _trace(
         return replace(snapshot, stale=in_force > snapshot.generation and owners[in_force] != snapshot.node)
     if pin is not None and not snapshot.volume_id and snapshot.time >= pin.created_ts:
         snapshot = replace(snapshot, volume_id=pin.id)
-    if pin is not None and snapshot.method != STORED and snapshot.node != pin.host:
+    if pin is not None and not isinstance(snapshot, StoredBackup) and snapshot.node != pin.host:
         arrived_at = pin.arrivals[-1].generation if pin.arrivals else pin.generation
         if snapshot.time >= arrived_at:
             return replace(snapshot, stale=True)
@@ -109,7 +110,7 @@ def _own(snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | Non
 def newest_own(snapshots: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None) -> BackupSnapshot | None:
     """Return the backup for a drill."""
     own = _own(snapshots, cluster, pin)
-    return next((snapshot for snapshot in own if not snapshot.stale and not snapshot.spare), None)
+    return next((snapshot for snapshot in own if not snapshot.stale and not snapshot.is_spare), None)
 
 
 def expired(
@@ -117,10 +118,10 @@ def expired(
 ) -> set[str]:
     """Return the ids of the backups that the policy does not keep."""
     own = _own(snapshots, cluster, pin)
-    valid = [snapshot for snapshot in own if not snapshot.stale and not snapshot.spare]
-    stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.spare]
+    valid = [snapshot for snapshot in own if not snapshot.stale and not snapshot.is_spare]
+    stale = [snapshot for snapshot in own if snapshot.stale and not snapshot.is_spare]
     kept = _kept_by_policy(valid, keep) | _kept_by_policy(stale, keep) | _ends_of_generations(valid)
-    kept |= {earlier.id for later, earlier in pairwise(own) if earlier.spare and later.id in kept}
+    kept |= {earlier.id for later, earlier in pairwise(own) if earlier.is_spare and later.id in kept}
     kept |= {newest.id for newest in own[:1]}  # a spare whose backup is unfinished
     return {snapshot.id for snapshot in own} - kept
 
@@ -136,12 +137,12 @@ def expired_in_sets(
             by_volume.setdefault(snapshot.volume, []).append(snapshot)
     unwanted = {volume: expired(own, cluster, pins.get(volume), keep) for volume, own in by_volume.items()}
     kept_sets = {
-        snapshot.set_id
+        snapshot.in_set
         for volume in by_volume.keys() - {key}
         for snapshot in _own(by_volume[volume], cluster, pins[volume])
-        if snapshot.set_id and not snapshot.stale and snapshot.id not in unwanted[volume]
+        if snapshot.in_set and not snapshot.stale and snapshot.id not in unwanted[volume]
     }
-    return unwanted[key] - {snapshot.id for snapshot in by_volume[key] if snapshot.set_id in kept_sets}
+    return unwanted[key] - {snapshot.id for snapshot in by_volume[key] if snapshot.in_set in kept_sets}
 
 
 def _kept_by_policy(newest_first: Sequence[BackupSnapshot], keep: Mapping[str, int]) -> set[str]:

@@ -18,7 +18,8 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.config.program_errors import last_errors
 from manor.data.backup import inside, isolated
-from manor.data.backup.model import BackupSnapshot, LoginTrial, RefusedLogins, Target
+from manor.data.backup.model import LoginTrial, RefusedLogins, Target
+from manor.data.backup.snapshots import BackupSnapshot
 from manor.host.databases.capabilities import Engine, Logins
 from manor.host.databases.detection.running import running_servers
 from manor.host.databases.engines import LOGIN_VARIABLES, SERVERS

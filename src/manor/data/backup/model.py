@@ -1,8 +1,7 @@
-"""Snapshots, the choice among them, and what a backup method gets and returns."""
+"""The choice among snapshots, and what a backup method gets and returns."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,24 +10,17 @@ from typing import IO, Final
 import msgspec
 
 from manor.config.errors import ManorError
+from manor.data.backup.snapshots import BackupSnapshot, is_future
 from manor.model.backup_status import BackupFailure, FailureCause
-from manor.model.project_section import MountRecord
 from manor.model.role_state import Setup
 from manor.model.schedule_parts import BackupCommand, RestoreCommand, RolePart, Schedule
 from manor.model.volumes.node_copies import copy_on
 from manor.model.volumes.pin import RestorePoint
 
-STORED: Final = "stored"  # the method of a file that a role's `backups` keep inside the cluster; its name is the id
 OFF_SITE: Final = "off-site"  # the place of a repository, unless it is a directory on a node's own disk
 RECOVERY_WITHIN_MS: Final = 30 * 86_400_000  # a volume that was never restored for longer has a history of its own
 PAUSE_MAX_S: Final = 10.0  # the longest that a `paused` copy freezes a database at a time
 END_OF_TIME_MS: Final = 2**62  # of `--at now`
-CLOCK_TOLERANCE_MS: Final = 60_000  # by which clocks may differ without being wrong
-
-
-def is_future(time: int, now: int) -> bool:
-    """Return whether something that has happened is dated after `now`. Then a clock was wrong, or is."""
-    return time > now + CLOCK_TOLERANCE_MS
 
 
 def has_passed(span_ms: int, since: int, now: int) -> bool:
@@ -58,30 +50,6 @@ class DumpDeferred(Exception):
     """Nothing was staged: the node keeps the dump, and loads it when its service is deployed."""
 
 
-class Replay(msgspec.Struct, frozen=True, kw_only=True):
-    """The WAL that completes a base; see `continuous/`."""
-
-    stream: str
-    redo: int  # the position at which it begins
-    consistent: int  # it cannot end before this position
-    base_time: int = 0
-    moment: int | None = None  # it has the commits up to this time; None: all
-    # It has no WAL from this position on.
-    end: int = 0
-    settings: str = ""  # the snapshot of the files that WAL does not carry, if they have changed since the base
-    settings_until: int | None = None  # they were last seen like that, if they changed unseen around the moment
-    parent: Replay | None = None  # leads from the base to `redo`, where a restore has begun this stream's timeline
-
-
-class LaterFiles(msgspec.Struct, frozen=True, kw_only=True):
-    """The changes up to a moment that a volume's next backup has."""
-
-    snapshot: str
-    moment: int
-    snapshot_time: int = 0
-    witness: str = ""  # a snapshot of the volume as it was after that one had ended; without it, nothing is deleted
-
-
 class StagedNotes(msgspec.Struct, frozen=True, kw_only=True):
     """What a node has done to a staged database."""
 
@@ -105,81 +73,6 @@ class RefusedLogins(msgspec.Struct, frozen=True, kw_only=True):
     present: Sequence[str] = ()
     wanted: Sequence[str] = ()
     is_postgres: bool = False
-
-
-class BackupSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """One backup of one volume. Times are ms since 1970."""
-
-    id: str
-    time: int
-    volume: str  # SANDBOX/NAME
-    node: str
-    cluster: str
-    method: str
-    service: str = ""
-    owner: tuple[int, int, int] = (0, 0, 0o755)  # uid, gid and mode of the volume's top directory
-    since: int = 0  # when its node first saw the volume
-    restored: bool = False  # the volume's content came from an earlier backup
-    # This and the generation are those of the pin. A backup stored by 1.0.0 or earlier may lack both.
-    volume_id: str = ""
-    generation: int = 0
-    origin: int = 0  # this and the next are those of its pin
-    earlier_origins: tuple[int, ...] = ()
-    size: int | None = None  # in bytes: of the volume on disk, or of a stored file
-    mount: MountRecord | None = None  # that of its pin
-    release: str = ""  # whose migrations the data has seen; empty if unknown
-    has_tables: bool | None = None  # of a dump: whether the volume's database had any; None if unknown
-    stale: bool = False  # set by `history.trace`
-    spare: bool = False  # taken along with the next backup, by another method; restored only by its id
-    # It rises with each off-site backup, whatever the clock says. One stored by 1.0.0 or earlier may have 0.
-    sequence: int = 0
-    dated: int = 0  # what its node's clock said, if `history.trace` has corrected `time`
-    # Backups that were taken together share it. One stored by 1.0.0 or earlier may have none.
-    set_id: str = ""
-    logins: str = ""  # a digest of its service's login variables; empty if unknown
-    login: str = ""  # the PostgreSQL user among them
-    is_continuous: bool = False  # it is a base or an increment
-    gap_since: int = 0  # of an increment that was overdue: when the one before was last seen to be current
-    replay: Replay | None = None  # this and the rest are set by a restore's plan
-    later_files: LaterFiles | None = None
-    last_timeline: int = 0  # the highest that the volume's PostgreSQL is known to have had
-
-    @property
-    def reaches(self) -> int:
-        """The moment that a restore of it gives."""
-        return self.time if self.later_files is None else self.later_files.moment
-
-    @property
-    def is_whole_stream(self) -> bool:
-        """Whether it is a replay of all the WAL that was saved, and not up to a moment."""
-        return self.replay is not None and self.replay.moment is None
-
-    @property
-    def recorded_time(self) -> int:
-        return self.dated or self.time
-
-    @property
-    def point_time(self) -> int:
-        """The time by which a restore point names it."""
-        return self.recorded_time if self.later_files is None else self.later_files.moment
-
-    def continues(self, earlier: BackupSnapshot) -> bool:
-        """Return whether only services have changed the volume since an earlier backup, on whichever nodes."""
-        return self.generation == earlier.generation or 0 < self.origin <= earlier.generation
-
-    def is_misdated(self, now: int) -> bool:
-        return abs(self.recorded_time - self.time) > CLOCK_TOLERANCE_MS or is_future(self.recorded_time, now)
-
-    @property
-    def is_dump(self) -> bool:
-        if self.method == STORED:
-            return not self.id.endswith(".tar.gz")
-        return self.method in ("dump", "command")
-
-    def apply_owner(self, directory: Path) -> None:
-        uid, gid, mode = self.owner
-        os.chown(directory, uid, gid)
-        directory.chmod(mode)
 
 
 class PublishedPoint(msgspec.Struct, frozen=True, kw_only=True):
@@ -248,7 +141,7 @@ class Capture:
     stream: Callable[[IO[bytes]], None] | None = None
     excludes: Sequence[str] = ()  # relative to the volume
     source: Path | None = None  # a copy of the whole volume, to store in its place
-    spare: bool = False  # see BackupSnapshot
+    spare: bool = False  # see ScheduledBackup
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -271,7 +164,7 @@ class Restored:
     method: str
     service: str
     time: int = 0  # of the backup, in ms
-    has_tables: bool | None = None  # see BackupSnapshot
+    has_tables: bool | None = None  # see DumpBackup
     recovery: Recovery | None = None
 
 

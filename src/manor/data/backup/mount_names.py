@@ -10,7 +10,7 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.data.backup.model import STORED, BackupSnapshot
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.model.project_section import MountRecord
 from manor.model.volumes.path_volumes import volume_names
 
@@ -51,7 +51,7 @@ def rename_snapshots(snapshots: Sequence[BackupSnapshot], old_key: str, new_key:
     }
 
     def rename(snapshot: BackupSnapshot) -> BackupSnapshot:
-        if snapshot.volume != old_key or snapshot.method == STORED or snapshot.cluster in had_both:
+        if snapshot.volume != old_key or isinstance(snapshot, StoredBackup) or snapshot.cluster in had_both:
             return snapshot
         mount = snapshot.mount and replace(snapshot.mount, volume=new_key.partition("/")[2])
         return replace(snapshot, volume=new_key, mount=mount)

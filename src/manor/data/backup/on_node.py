@@ -14,12 +14,13 @@ from manor.data.backup.continuous.jobs import Outcome, call_within
 from manor.data.backup.continuous.later_files import last_change
 from manor.data.backup.continuous.repository import CONTINUOUS_TAGS, continuous_among
 from manor.data.backup.isolated import resolve_daemons
-from manor.data.backup.model import OFF_SITE, STORED, BackupFailed, BackupSnapshot, failure_of
+from manor.data.backup.model import OFF_SITE, BackupFailed, failure_of
 from manor.data.backup.node import Node
 from manor.data.backup.protocol import BackupRequest, Response
 from manor.data.backup.repository_access import check_access
 from manor.data.backup.restic import BACKUP_TAG, backups_among
 from manor.data.backup.restore_points import POINT_TAG, points_among
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.data.backup.stored_env import list_env_backups, read_env_backup
 from manor.host.backup_settings import Repository
 from manor.host.kernel.files import is_output_closed
@@ -40,7 +41,7 @@ def perform(node: Node, request: BackupRequest) -> Response:
         case protocol.CheckRepository(repository):
             return _check(node, repository)
         case protocol.ListStored():
-            return Response(snapshots=stored.list_stored(node))
+            return Response(records=[file.record() for file in stored.list_stored(node)])
         case protocol.ListSnapshots():
             return _list(node) if node.config_file.exists() else Response()
         case protocol.CatchUp(project):
@@ -60,11 +61,11 @@ def perform(node: Node, request: BackupRequest) -> Response:
             drill.run_drill(node, key, is_abandoned=is_output_closed)
             return Response(status=read_backup_status(node.status_file))
         case protocol.Measure(snapshot, key):
-            return Response(space=restore.measure(node, snapshot, key))
+            return Response(space=restore.measure(node, None if snapshot is None else snapshot.parse(), key))
         case protocol.FindLastChange(snapshot):
-            return Response(last_change=last_change(node.restic(), snapshot))
+            return Response(last_change=last_change(node.restic(), snapshot.parse()))
         case protocol.RemoveSnapshot(snapshot):
-            _remove(node, snapshot)
+            _remove(node, snapshot.parse())
         case protocol.CheckUpload(key):
             return Response(doubt=content_check.check_staged(node.target(key)))
         case protocol.CheckUsed(key):
@@ -82,7 +83,7 @@ def _back_up(node: Node, key: str, set_id: str) -> Response:
     snapshot = take.back_up(node, key, set_id)
     maintenance.request_base(node, key)
     doubt = methods.describe_unsafe(node.target(key)) if snapshot.method == UNSAFE else node.status(key).unloadable
-    return Response(snapshots=[snapshot], doubt=doubt)
+    return Response(records=[snapshot.record()], doubt=doubt)
 
 
 def _catch_up(node: Node, project: str) -> Response:
@@ -101,9 +102,9 @@ def _list(node: Node) -> Response:
     listed = node.restic().tagged(BACKUP_TAG, POINT_TAG, *CONTINUOUS_TAGS)
     return Response(
         id=node.config().cluster,
-        snapshots=backups_among(listed),
+        records=[snapshot.record() for snapshot in backups_among(listed)],
         restore_points=points_among(listed),
-        continuous=continuous_among(listed),
+        continuous_record=continuous_among(listed).record(),
         place=_place(node),
     )
 
@@ -127,7 +128,7 @@ def _check_used(node: Node, key: str) -> str:
 
 
 def _remove(node: Node, snapshot: BackupSnapshot) -> None:
-    if snapshot.method == STORED:
+    if isinstance(snapshot, StoredBackup):
         stored.remove(node, snapshot)
     else:
         take.remove_backup(node, snapshot)

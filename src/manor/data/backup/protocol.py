@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import Annotated
 
 import msgspec
 
-from manor.data.backup.continuous.model import Listing
-from manor.data.backup.model import OFF_SITE, BackupSnapshot, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
+from manor.data.backup.continuous.model import Listing, ListingRecord
+from manor.data.backup.model import OFF_SITE, LoginTrial, PublishedPoint, RefusedLogins, StagedNotes
+from manor.data.backup.snapshots import BackupSnapshot, SnapshotRecord
 from manor.host.backup_settings import Repository
 from manor.model.backup_status import BackupFailure, NodeBackups
 from manor.model.stored_env import EnvBackup, ProjectEnv
@@ -56,7 +58,7 @@ class Drill(_OnVolume, frozen=True, tag="drill"):
 
 
 class Measure(_Request, frozen=True, tag="measure"):
-    snapshot: BackupSnapshot | None = None
+    snapshot: SnapshotRecord | None = None
     volume: str = ""
 
     def __post_init__(self) -> None:
@@ -65,7 +67,7 @@ class Measure(_Request, frozen=True, tag="measure"):
 
 
 class RemoveSnapshot(_Request, frozen=True, tag="remove"):
-    snapshot: BackupSnapshot
+    snapshot: SnapshotRecord
 
 
 class CheckUpload(_OnVolume, frozen=True, tag="check-upload"):
@@ -89,7 +91,7 @@ class TryLogins(_Request, frozen=True, tag="try-logins"):
 
 
 class FindLastChange(_Request, frozen=True, tag="last-change"):
-    snapshot: BackupSnapshot
+    snapshot: SnapshotRecord
 
 
 class ListEnvBackups(_Request, frozen=True, tag="list-env"):
@@ -107,7 +109,7 @@ BackupRequest = (
 )  # fmt: skip
 
 
-class Response(msgspec.Struct, frozen=True, kw_only=True):
+class Response(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     failure: BackupFailure | None = None
     unwritable: BackupFailure | None = None  # after `check`: why the repository can only be read for now
     forbids_deletion: bool = False  # likewise: files can be written to the repository, but not deleted
@@ -115,9 +117,11 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     # See `model/protocol_1.py`.
     is_continuous: bool = False
     space: Space = Space()  # after `measure`: what the snapshot needs, and what the volume has available
-    snapshots: list[BackupSnapshot] = []
+
+    # `snapshots` and `continuous` return these two with a struct for each kind of backup.
+    records: list[SnapshotRecord] = msgspec.field(name="snapshots", default_factory=list)
+    continuous_record: ListingRecord = msgspec.field(name="continuous", default_factory=ListingRecord)
     restore_points: list[PublishedPoint] = []  # after `list`
-    continuous: Listing = msgspec.field(default_factory=Listing)  # likewise
     place: str = OFF_SITE  # likewise: where the repository is
     current: list[str] = []  # after `catch-up`: the volumes that have not changed since their last increment
     last_change: int = 0  # after `last-change`: the time of the newest change that the snapshot has
@@ -128,3 +132,11 @@ class Response(msgspec.Struct, frozen=True, kw_only=True):
     env: ProjectEnv = msgspec.field(default_factory=ProjectEnv)  # after `read-env`
     unnamed: list[UnnamedData] = []  # after `unnamed-data`
     status: NodeBackups = NodeBackups()
+
+    @cached_property
+    def snapshots(self) -> list[BackupSnapshot]:
+        return [record.parse() for record in self.records]
+
+    @cached_property
+    def continuous(self) -> Listing:
+        return self.continuous_record.parse()

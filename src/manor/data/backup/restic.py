@@ -25,7 +25,8 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from manor.data.backup import history
-from manor.data.backup.model import BackupFailed, BackupSnapshot
+from manor.data.backup.model import BackupFailed
+from manor.data.backup.snapshots import BackupSnapshot, SnapshotRecord
 from manor.host.backup_settings import S3_KEYS, TRANSFER_WITHIN_S, Repository, sftp_destination
 from manor.host.kernel.files import locked_directory, remove_tree
 from manor.host.kernel.process import set_parent_death_signal
@@ -199,7 +200,7 @@ def literal_pattern(path: str) -> str:
     return re.sub(r"[\\*?\[]", r"\\\g<0>", path)
 
 
-def tags_of(snapshot: BackupSnapshot, kind: str = BACKUP_TAG) -> list[str]:
+def tags_of(snapshot: SnapshotRecord, kind: str = BACKUP_TAG) -> list[str]:
     uid, gid, mode = snapshot.owner
     tags = [*volume_tags(snapshot.volume, kind), f"cluster={snapshot.cluster}", f"method={snapshot.method}"]
     tags += [f"service={snapshot.service}", f"owner={uid}:{gid}:{mode:o}", f"since={snapshot.since}"]
@@ -229,11 +230,11 @@ def volume_tags(key: str, kind: str = BACKUP_TAG) -> list[str]:
     return [kind, f"project={project}", f"volume={name}"]
 
 
-def snapshot_of(listed: Listed) -> BackupSnapshot:
+def record_of(listed: Listed) -> SnapshotRecord:
     """Return the snapshot that these tags describe. Raises KeyError or ValueError if manor did not make it."""
     tags = listed.tag_values()
     uid, gid, mode = tags["owner"].split(":")
-    return BackupSnapshot(
+    return SnapshotRecord(
         id=listed.id,
         time=int(listed.time.timestamp() * 1000),
         volume=f"{tags['project']}/{tags['volume']}",
@@ -266,7 +267,7 @@ def backups_among(snapshots: Sequence[Listed]) -> list[BackupSnapshot]:
     for listed in snapshots:
         if BACKUP_TAG in (listed.tags or ()):
             with contextlib.suppress(KeyError, ValueError):
-                found.append(snapshot_of(listed))
+                found.append(record_of(listed).parse())
     return sorted(found, key=lambda snapshot: snapshot.time)
 
 

@@ -21,8 +21,9 @@ from manor.data.backup.continuous.replay import fetch_wal, install_wal, wal_byte
 from manor.data.backup.continuous.replication_slots import drop_slots
 from manor.data.backup.continuous.unlogged_files import install_settings
 from manor.data.backup.drill_lock import end_drills, without_drill
-from manor.data.backup.model import STORED, BackupSnapshot, DumpDeferred, Restored, StagedNotes, Target
+from manor.data.backup.model import DumpDeferred, Restored, StagedNotes, Target
 from manor.data.backup.node import Node, now_ms
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, DumpBackup, ReplayedBase, StoredBackup
 from manor.data.backup.sparse_files import download, plan_download
 from manor.data.backup.staged_server import prepare_database
 from manor.data.backup.timelines import DataDirectory
@@ -42,7 +43,7 @@ def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     scratch.mkdir(mode=0o700)
     restic = node.restic()
     # First, because a gap in it would make the download useless.
-    wal = None if snapshot.replay is None else fetch_wal(restic, snapshot.replay, scratch)
+    wal = fetch_wal(restic, snapshot.replay, scratch) if isinstance(snapshot, ReplayedBase) else None
     download(restic, snapshot, scratch)
     data, dump = scratch / "files", scratch / "dump"
     if dump.exists():
@@ -50,14 +51,15 @@ def fetch(node: Node, snapshot: BackupSnapshot, scratch: Path) -> Restored:
     _move_copies(scratch / "copies", data)
     if wal is not None:
         install_wal(wal, data)
-    if wal is not None and snapshot.replay is not None and snapshot.replay.settings:
+    if wal is not None and isinstance(snapshot, ReplayedBase) and snapshot.replay.settings:
         install_settings(restic, snapshot.replay.settings, data, wal.stream.directory, scratch / "settings")
     snapshot.apply_owner(data)
-    if snapshot.later_files is not None:
+    if isinstance(snapshot, CompletedFiles):
         bring_to_moment(restic, snapshot, data, scratch / "later")
     found = dump if dump.exists() else None
     recovery = None if wal is None else wal.recovery
-    return Restored(data, found, snapshot.method, snapshot.service, snapshot.time, snapshot.has_tables, recovery)
+    service, has_tables = (snapshot.service, snapshot.has_tables) if isinstance(snapshot, DumpBackup) else ("", None)
+    return Restored(data, found, snapshot.method, service, snapshot.time, has_tables, recovery)
 
 
 def _move_copies(copies: Path, data: Path) -> None:
@@ -85,15 +87,15 @@ def measure(node: Node, snapshot: BackupSnapshot | None, key: str) -> Space:
 
 
 def _needed_bytes(node: Node, snapshot: BackupSnapshot) -> int:
-    if snapshot.method == STORED:
+    if isinstance(snapshot, StoredBackup):
         size = loaded = stored.unpacked_size(node, snapshot)
     else:
         plan = plan_download(node.restic(), snapshot)
         size = plan.needed_bytes
         loaded = snapshot.size or size
-        if snapshot.later_files is not None:
+        if isinstance(snapshot, CompletedFiles):
             size += max(0, node.restic().restored_size(snapshot.later_files.snapshot) - plan.length)
-    if snapshot.replay is not None:
+    if isinstance(snapshot, ReplayedBase):
         size += 2 * wal_bytes(node.restic(), snapshot.replay)  # the tables grow by about as much
     return size + loaded if snapshot.is_dump else size
 
@@ -119,7 +121,7 @@ def prepare(node: Node, target: Target, snapshot: BackupSnapshot, restored: Rest
         dumps.feed(target, restored)
     config = node.config() if node.config_file.exists() else None
     deployed = logins.deployed_logins(target, config.repository.key if config else "")
-    is_own_cluster = snapshot.method == STORED or (config is not None and snapshot.cluster == config.cluster)
+    is_own_cluster = isinstance(snapshot, StoredBackup) or (config is not None and snapshot.cluster == config.cluster)
     is_own = is_own_cluster and snapshot.volume == target.key
     sets_logins = logins.may_differ(snapshot, deployed, is_own=is_own) or (is_drill and bool(deployed.digest))
     dropped_slots = drop_slots(restored.data)
@@ -133,7 +135,7 @@ def _noting_fork(private: Path, snapshot: BackupSnapshot, restored: Restored) ->
 
     A restore that itself crosses a fork gets no note, so no moment needs more than two streams.
     """
-    replay = snapshot.replay
+    replay = snapshot.replay if isinstance(snapshot, ReplayedBase) else None
     if replay is None or replay.parent is not None or restored.recovery is None:
         yield
         return
@@ -183,7 +185,7 @@ def stage(node: Node, snapshot: BackupSnapshot, key: str, transfer: str, *, may_
             remove_tree(leftover)
         scratch = on_disk if _loads_on_disk(node, snapshot, target, directory) else beside
         try:
-            if snapshot.method == STORED:
+            if isinstance(snapshot, StoredBackup):
                 restored = stored.fetch(node, snapshot, target, scratch)
             else:
                 with damage.recording(node, key):

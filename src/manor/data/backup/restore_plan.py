@@ -17,8 +17,9 @@ from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreReq
 from manor.data.backup.choice.project import compare_volumes, complete_chosen_sets, with_continuous_backups
 from manor.data.backup.choice.uncovered import UnsavedContent, describe_nearest_moments
 from manor.data.backup.history import THIS_CLUSTER, UnclearChoice, format_time
-from manor.data.backup.model import END_OF_TIME_MS, STORED, BackupSnapshot, is_future
+from manor.data.backup.model import END_OF_TIME_MS
 from manor.data.backup.mount_names import find_renames, rename_snapshots, require_same_layout
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.node_copies import copy_on, node_of_copy, shared_name
 
 _WITHOUT_ACCOUNTS: Final = ("live", "bgsave")  # methods whose data has no database passwords
@@ -181,7 +182,9 @@ def _choose(
             f"use `manor volumes promote {key} {node}`, or restore a backup all the same with `--at now`"
         )
     if source in facts.excluded and source != request.name:
-        backups = replace(backups, snapshots=[snapshot for snapshot in backups.snapshots if snapshot.method == STORED])
+        backups = replace(
+            backups, snapshots=[snapshot for snapshot in backups.snapshots if isinstance(snapshot, StoredBackup)]
+        )
     choice = choose(backups, request.at)
     plan.warnings += choice.warnings
     plan.hazards += choice.hazards

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import BackupSnapshot, ReplayedBase
 from manor.model.views.events import Period
 from manor.model.volumes.pin import VolumePin
 
@@ -41,14 +41,16 @@ def restored_releases(plan: RestorePlan, facts: ClusterFacts) -> dict[str, str]:
 
 def release_of(snapshot: BackupSnapshot, periods: Mapping[str, Sequence[Period]], pin: VolumePin | None) -> str:
     """Return the release whose migrations a replay's data has seen; nothing if an update was under way."""
+    if not isinstance(snapshot, ReplayedBase):
+        return snapshot.release
     running = [
         (version, period)
         for version, own in periods.items()
         for period in own
         if period.since <= snapshot.time and (period.until is None or snapshot.time < period.until)
     ]
-    if snapshot.replay is None or len(running) != 1:
-        return snapshot.release if snapshot.replay is None else ""
+    if len(running) != 1:
+        return ""
     [(version, period)] = running
     if period.since > snapshot.replay.base_time:
         return version

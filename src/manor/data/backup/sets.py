@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from manor.data.backup.history import format_time
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles
 from manor.model.schedule_parts import Schedule
 
 FILES: Final = "live"  # the method of a volume without a database
@@ -41,10 +41,10 @@ def complete_sets(
         chosen: each volume's newest backup up to that time.
         later: each volume's later ones that could be restored, oldest first.
     """
-    sets = {snapshot.set_id for snapshot in chosen.values() if snapshot.set_id and snapshot.method != FILES}
+    sets = {snapshot.in_set for snapshot in chosen.values() if snapshot.in_set and snapshot.method != FILES}
     completed = dict(chosen)
     for key, snapshots in later.items():
-        members = [snapshot for snapshot in snapshots if snapshot.set_id in sets and snapshot.method == FILES]
+        members = [snapshot for snapshot in snapshots if snapshot.in_set in sets and snapshot.method == FILES]
         if members and not (key in chosen and chosen[key].is_continuous):
             completed[key] = members[-1]
     return completed
@@ -52,11 +52,13 @@ def complete_sets(
 
 def describe_mix(chosen: Sequence[BackupSnapshot]) -> str | None:
     """Return a hazard if scheduled or manual backups of different sets are restored together."""
-    members = [snapshot for snapshot in chosen if not snapshot.is_continuous and snapshot.later_files is None]
-    if len({snapshot.set_id for snapshot in members}) < 2:
+    members = [
+        snapshot for snapshot in chosen if not snapshot.is_continuous and not isinstance(snapshot, CompletedFiles)
+    ]
+    if len({snapshot.in_set for snapshot in members}) < 2:
         return None
     oldest = min(members, key=lambda snapshot: snapshot.time)
-    newest = max((other for other in members if other.set_id != oldest.set_id), key=lambda snapshot: snapshot.time)
+    newest = max((other for other in members if other.in_set != oldest.in_set), key=lambda snapshot: snapshot.time)
     risk = "rows may name files that are missing" if oldest.method == FILES else "their data may not match"
     return (
         f"this mixes backups that were not taken together: {newest.volume} is from {format_time(newest.time)}, and"

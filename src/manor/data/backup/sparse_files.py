@@ -18,9 +18,10 @@ from typing import IO, Final
 
 import msgspec
 
-from manor.data.backup.model import BackupFailed, BackupSnapshot
+from manor.data.backup.model import BackupFailed
 from manor.data.backup.restic import Restic, literal_pattern
 from manor.data.backup.snapshot_trees import SnapshotTrees, TreeEntry, permissions
+from manor.data.backup.snapshots import BackupSnapshot
 from manor.host.backup_settings import TRANSFER_WITHIN_S
 from manor.host.kernel.holes import BLOCK_BYTES, write_sparse
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks

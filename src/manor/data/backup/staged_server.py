@@ -16,7 +16,8 @@ from manor.data.backup import databases, inside, isolated, logins
 from manor.data.backup.continuous.replay import OTHER_BACKUP_REMEDY
 from manor.data.backup.continuous.unlogged_files import find_tablespaces
 from manor.data.backup.continuous.wal_files import Control, list_names, read_control
-from manor.data.backup.model import BackupFailed, BackupSnapshot, Recovery, Restored, StagedNotes, Target
+from manor.data.backup.model import BackupFailed, Recovery, Restored, StagedNotes, Target
+from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.backup.timelines import ISOLATED_VARIABLES, DataDirectory
 from manor.host.backup_settings import TRANSFER_WITHIN_S
 from manor.host.databases.capabilities import Engine

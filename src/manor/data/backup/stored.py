@@ -11,22 +11,23 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from manor.config.errors import ManorError
-from manor.data.backup.model import STORED, BackupSnapshot, Restored, Target
+from manor.data.backup.model import Restored, Target
 from manor.data.backup.node import Node
+from manor.data.backup.snapshots import STORED, BackupSnapshot, StoredBackup
 from manor.host.kernel.files import remove_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
 from manor.host.volumes.disk.volume import unpack
 from manor.verwalter.backup_files import read_volume_id
 
 
-def list_stored(node: Node) -> list[BackupSnapshot]:
+def list_stored(node: Node) -> list[StoredBackup]:
     found = []
     for file in sorted(node.stored.glob("*/*/[0-9]*")):
         with contextlib.suppress(ValueError, FileNotFoundError):  # not a backup, or just expired
             time = datetime.strptime(file.name.partition(".")[0], "%Y%m%dT%H%M%SZ").replace(tzinfo=UTC)
             volume, ms = str(file.parent.relative_to(node.stored)), int(time.timestamp() * 1000)
             found.append(
-                BackupSnapshot(
+                StoredBackup(
                     id=file.name,
                     time=ms,
                     volume=volume,

@@ -21,9 +21,10 @@ from manor.config.errors import ManorError
 from manor.data.backup import damage, dumps, history, logins, methods, paused_copy
 from manor.data.backup.drill_lock import end_drills
 from manor.data.backup.dump_coverage import has_tables
-from manor.data.backup.model import BackupFailed, BackupSnapshot, Capture, Target, failure_of
+from manor.data.backup.model import BackupFailed, Capture, Target, failure_of
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.restic import BACKUP_TAG, Restic, literal_pattern, tags_of
+from manor.data.backup.snapshots import BackupSnapshot, DumpBackup, FileBackup, ScheduledBackup, SnapshotFacts
 from manor.data.backup.volume_mount import mount_privately
 from manor.host.kernel.files import remove_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
@@ -57,7 +58,7 @@ def _as_newest(snapshot: BackupSnapshot) -> dict[str, object]:
         "snapshot": snapshot.id,
         "method": snapshot.method,
         "generation": snapshot.generation,
-        "set_id": snapshot.set_id,
+        "set_id": snapshot.in_set,
     }
 
 
@@ -95,7 +96,7 @@ def _work_directory(node: Node, key: str, directory: Path, *, wait: bool) -> Ite
         remove_tree(work)
 
 
-def describe(node: Node, target: Target) -> BackupSnapshot:
+def describe(node: Node, target: Target) -> SnapshotFacts:
     """Return what any snapshot of a volume records about it. Raises ManorError, OSError."""
     key = target.key
     status = node.status(key)
@@ -108,7 +109,7 @@ def describe(node: Node, target: Target) -> BackupSnapshot:
         raise BackupFailed("other", f"the volume has no directory on its node; {remedy}")
     top = target.path.stat()
     deployed = logins.deployed_logins(target, config.repository.key)
-    return BackupSnapshot(
+    return SnapshotFacts(
         id="",
         time=0,
         volume=key,
@@ -134,27 +135,25 @@ def _take(node: Node, key: str, work: Path, set_id: str) -> BackupSnapshot:
     """Store each of the volume's captures, and return the snapshot that a restore uses."""
     target = node.target(key)
     restic = node.restic()
-    snapshot = replace(describe(node, target), set_id=set_id)
+    described = describe(node, target)
     place = target.path.resolve()
     is_repository_damaged = damage.prepare_backup(node, key)
     sequence = max((earlier.sequence for earlier in restic.snapshots(key)), default=0)
-    if shutil.disk_usage(work).free < (snapshot.size or 0) + paused_copy.FREE_BYTES_MIN:
+    if shutil.disk_usage(work).free < (described.size or 0) + paused_copy.FREE_BYTES_MIN:
         end_drills(node, f"the backup of {key}")
     with contextlib.ExitStack() as undo:
         for capture in methods.captures(target, work):
             sequence += 1
-            snapshot = replace(
-                snapshot,
-                time=now_ms(),
-                sequence=sequence,
-                method=capture.method,
-                service=capture.service,
-                spare=capture.spare,
-                has_tables=None if capture.stream is None else has_tables(target, target.path),
-            )
+            facts = described.facts(time=now_ms(), sequence=sequence, method=capture.method)
+            snapshot: ScheduledBackup = FileBackup(**facts, set_id=set_id, spare=capture.spare)
+            if capture.stream is not None:
+                tables = has_tables(target, target.path)
+                snapshot = DumpBackup(
+                    **facts, set_id=set_id, spare=capture.spare, service=capture.service, has_tables=tables
+                )
             snapshot_id = store(node, target, snapshot, capture, work, place=place, reads_all=is_repository_damaged)
             snapshot = replace(snapshot, id=snapshot_id)
-            if snapshot.spare:
+            if snapshot.is_spare:
                 undo.callback(_forget_spare, restic, snapshot_id)
         if is_repository_damaged:
             damage.require_readable(node, key, snapshot.id)
@@ -186,7 +185,8 @@ def store(
     """
     restic = node.restic()
     place = place or target.path.resolve()
-    words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags_of(snapshot, tag))}"]
+    tags = tags_of(snapshot.record(), tag)
+    words = ["backup", "--json", "--quiet", f"--host={snapshot.node}", f"--tag={','.join(tags)}"]
     if time is not None:
         words.append(f"--time={datetime.fromtimestamp(time / 1000, UTC):%Y-%m-%d %H:%M:%S.%f}")
     if reads_all:

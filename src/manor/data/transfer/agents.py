@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import IO
 
 from manor.data.backup.agent_client import agent_at
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.transfer.order import Order
 from manor.host.volumes.presence import OWN_VOLUMES_FILE, read_own_volumes
 from manor.http.client import Client, NoConnection

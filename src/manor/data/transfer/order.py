@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import SnapshotRecord
 from manor.model.volumes.operation import OperationId, Step
 
 
@@ -18,7 +18,7 @@ class Peer(msgspec.Struct, frozen=True, kw_only=True):
 class Content(msgspec.Struct, frozen=True, kw_only=True):
     """Where a volume's new content comes from. Without either of the first two, it is empty."""
 
-    snapshot: BackupSnapshot | None = None
+    snapshot: SnapshotRecord | None = None
     upload: str = ""  # the id of the transfer that has staged it
     may_defer: bool = False  # see `data/backup/deferred.py`
 

@@ -11,8 +11,9 @@ from functools import partial
 from manor.config.errors import ManorError
 from manor.data.backup import isolated, restore
 from manor.data.backup.deferred import end_transfer, save_point
-from manor.data.backup.model import STORED, BackupSnapshot, DumpDeferred
+from manor.data.backup.model import DumpDeferred
 from manor.data.backup.node import Node
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.data.transfer.agents import Agents
 from manor.data.transfer.channel import Pass, pull
 from manor.data.transfer.order import Content, Order
@@ -96,11 +97,12 @@ class Stager:
 
     def _fill(self, key: str, content: Content) -> None:
         if content.snapshot is not None:
-            if content.snapshot.method == STORED and content.snapshot.node != self.node.name:
-                self._download(content.snapshot)
+            snapshot = content.snapshot.parse()
+            if isinstance(snapshot, StoredBackup) and snapshot.node != self.node.name:
+                self._download(snapshot)
             may_defer = content.may_defer and self.node.config_file.exists()  # or no daemon runs that would load it
             save_point(self.node.target(key), self.order.id)
-            restore.stage(self.node, content.snapshot, key, self.order.id, may_defer=may_defer)
+            restore.stage(self.node, snapshot, key, self.order.id, may_defer=may_defer)
         elif content.upload:
             self.volume(key).require_staged(content.upload)  # before the services are stopped for it
         else:

@@ -12,8 +12,9 @@ from manor.config.errors import ManorError
 from manor.config.findings import warn
 from manor.data.backup import protocol
 from manor.data.backup.choice.facts import is_selected
-from manor.data.backup.model import STORED, BackupFailed, BackupSnapshot
+from manor.data.backup.model import BackupFailed
 from manor.data.backup.protocol import BackupRequest, Response
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup
 from manor.data.volume_operations.access import VolumeAccess
 from manor.deploy.client.wait import Waiting, announce_if_slow
 from manor.deploy.provision.calls import Call
@@ -143,7 +144,7 @@ class BackupNodes:
             restored = {pin.id for pin in pins.values() if pin.restored}
             for file in sorted(self.list_stored(name), key=lambda file: (file.volume, file.node) not in homes):
                 snapshots.append(replace(file, cluster=listing.id, restored=file.volume_id in restored))
-        return replace(listing, snapshots=snapshots)
+        return replace(listing, records=[snapshot.record() for snapshot in snapshots])
 
     def catch_up(self, project: str, nodes: Collection[str]) -> list[str]:
         """Have nodes upload a project's latest writes. Return the volumes that are as in their last increment."""
@@ -151,9 +152,9 @@ class BackupNodes:
 
     def measure(self, snapshot: BackupSnapshot, key: str, node: str) -> Space:
         """Return what a restore needs on `node`, and what it has."""
-        if snapshot.method != STORED or snapshot.node == node:
-            return self.call(node, protocol.Measure(volume=key, snapshot=snapshot)).space
-        needed = self.call(snapshot.node, protocol.Measure(snapshot=snapshot)).space.needed
+        if not isinstance(snapshot, StoredBackup) or snapshot.node == node:
+            return self.call(node, protocol.Measure(volume=key, snapshot=snapshot.record())).space
+        needed = self.call(snapshot.node, protocol.Measure(snapshot=snapshot.record())).space.needed
         space = self.call(node, protocol.Measure(volume=key)).space
         return replace(space, needed=needed + (snapshot.size or 0))
 

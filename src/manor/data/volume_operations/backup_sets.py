@@ -7,8 +7,9 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from manor.config.errors import ManorError
-from manor.data.backup.model import PAUSE_MAX_S, BackupSnapshot
+from manor.data.backup.model import PAUSE_MAX_S
 from manor.data.backup.sets import FILES, database_volumes
+from manor.data.backup.snapshots import BackupSnapshot
 from manor.data.volume_operations.backup_nodes import BackupNodes
 
 

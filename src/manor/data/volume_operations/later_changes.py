@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep
 from manor.data.backup.history import UnclearChoice, format_moment
-from manor.data.backup.model import END_OF_TIME_MS, BackupSnapshot
+from manor.data.backup.model import END_OF_TIME_MS
 from manor.data.backup.protocol import FindLastChange
 from manor.data.backup.restore_plan import NoBackup, plan_or_advise, plan_without_advice
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, IncrementBackup
 from manor.data.volume_operations.backup_nodes import BackupNodes
 
 
@@ -47,13 +48,12 @@ class _Planner:
         if snapshot is None or (moment := _moment_of_files(snapshot, request)) is None:
             return False
         if snapshot.id not in self._last_changes:
-            self._last_changes[snapshot.id] = self._nodes.call(step.node, FindLastChange(snapshot)).last_change
+            self._last_changes[snapshot.id] = self._nodes.call(step.node, FindLastChange(snapshot.record())).last_change
         return self._last_changes[snapshot.id] > max(moment, snapshot.recorded_time)
 
 
 def _moment_of_files(snapshot: BackupSnapshot, request: RestoreRequest) -> int | None:
     """Return the moment after which a continuous backup of files must have no change."""
-    if snapshot.later_files is not None:
+    if isinstance(snapshot, CompletedFiles):
         return snapshot.later_files.moment
-    is_increment = snapshot.is_continuous and snapshot.replay is None
-    return request.at if is_increment and request.at != END_OF_TIME_MS else None
+    return request.at if isinstance(snapshot, IncrementBackup) and request.at != END_OF_TIME_MS else None

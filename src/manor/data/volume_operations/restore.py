@@ -14,11 +14,11 @@ from manor.config.errors import ManorError, visible
 from manor.data.backup.choice.facts import ClusterFacts, RestorePlan, RestoreRequest, RestoreStep, is_selected
 from manor.data.backup.continuous.moments import with_all_wal
 from manor.data.backup.history import format_moment
-from manor.data.backup.model import STORED
 from manor.data.backup.protocol import ReadNotes
 from manor.data.backup.restore_description import describe_step
 from manor.data.backup.restore_plan import NoBackup
 from manor.data.backup.restore_records import chosen_backups, restored_releases
+from manor.data.backup.snapshots import ReplayedBase, StoredBackup
 from manor.data.transfer.order import Content
 from manor.data.volume_operations.backup_nodes import BackupNodes
 from manor.data.volume_operations.later_changes import plan_without_later_changes
@@ -67,7 +67,7 @@ class Restore:
         nodes.transfer.operations.require_idle(step.volume for step in plan.steps)
         _check_nodes(nodes, plan, facts)
         snapshots = [step.snapshot for step in plan.steps if step.snapshot is not None]
-        backup_nodes = [snapshot.node for snapshot in snapshots if snapshot.method == STORED]
+        backup_nodes = [snapshot.node for snapshot in snapshots if isinstance(snapshot, StoredBackup)]
         steps = [_operation_step(step, facts) for step in plan.steps]
         nodes.transfer.operations.require_participants(steps, backup_nodes)  # before a node is fenced
         schedule, releases = nodes.transfer.schedule(), restored_releases(plan, facts)
@@ -96,7 +96,10 @@ class Restore:
         )
         access.operations.require_participants(steps)
         contents = {
-            step.volume: Content(snapshot=step.snapshot, may_defer=step.replaces == "new") for step in plan.steps
+            step.volume: Content(
+                snapshot=None if step.snapshot is None else step.snapshot.record(), may_defer=step.replaces == "new"
+            )
+            for step in plan.steps
         }
         operation = access.operations.run(operation, contents)
         self._verify(operation)
@@ -143,7 +146,7 @@ def _with_writes_until_fences(nodes: BackupNodes, plan: RestorePlan, project: st
     steps = []
     for step in plan.steps:
         snapshot = step.snapshot
-        if snapshot is not None and snapshot.is_whole_stream:
+        if isinstance(snapshot, ReplayedBase) and snapshot.is_whole_stream:
             snapshot = with_all_wal(snapshot, listing)
             if snapshot != step.snapshot:
                 reach = f"{step.volume} reaches {format_moment(snapshot.time)}"

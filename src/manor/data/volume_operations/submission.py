@@ -12,7 +12,7 @@ from typing import Final
 
 from manor.config.errors import ManorError
 from manor.config.findings import warning_line
-from manor.data.backup.model import STORED
+from manor.data.backup.snapshots import STORED
 from manor.data.transfer.order import Content, Order, Peer
 from manor.data.volume_operations.runs import await_runs
 from manor.deploy.client import changes

@@ -14,6 +14,7 @@ from manor.data.backup import restore
 from manor.data.backup.continuous import maintenance, moments
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.node import now_ms
+from manor.data.backup.snapshots import ReplayedBase
 from manor.host.kernel import process
 from manor.host.volumes.disk.volume import Volume
 from manor.verwalter.backup_files import read_backup_status
@@ -91,7 +92,7 @@ class Streamed(Database):
         wait_until(is_covered, "a stream that reaches the present", within_s=180, tolerate=NODE_ERRORS)
 
     def replays(self, at=None):
-        return [one for one in moments.candidates(self.listing(), at) if one.replay is not None]
+        return [one for one in moments.candidates(self.listing(), at) if isinstance(one, ReplayedBase)]
 
     def listing(self):
         return list_continuous(self.node.restic())

@@ -11,13 +11,13 @@ from manor.cli.data.backup_spans import describe_spans
 from manor.config.errors import ManorError
 from manor.data.backup.choice.facts import RestoreRequest
 from manor.data.backup.continuous import moments, retention
-from manor.data.backup.continuous.model import BASE, Base, Fork, Listing, Piece, Settings, Stream
+from manor.data.backup.continuous.model import Base, Fork, Listing, Piece, Settings, Stream
 from manor.data.backup.history import UnclearChoice
-from manor.data.backup.model import Replay
 from manor.data.backup.protocol import Response
 from manor.data.backup.restore_description import describe_step
 from manor.data.backup.restore_plan import NoBackup
 from manor.data.backup.restore_records import chosen_backups, restored_releases
+from manor.data.backup.snapshots import BASE, Replay, ReplayedBase
 from manor.data.volume_operations.later_changes import plan_without_later_changes
 from manor.data.volume_operations.release_times import moment_before
 from manor.model.backup_status import Continuity, VolumeBackupStatus
@@ -71,7 +71,7 @@ def reached(cluster, **options):
     """Return the hour that the database reaches, whether by a replay, and the warnings."""
     result = plan(cluster, **options)
     [snapshot] = [step.snapshot for step in result.steps if step.volume.endswith("/data")]
-    return snapshot.time / HOUR, snapshot.replay is not None, [*result.warnings, *result.hazards]
+    return snapshot.time / HOUR, isinstance(snapshot, ReplayedBase), [*result.warnings, *result.hazards]
 
 
 def advised_by(refusal):
@@ -217,7 +217,7 @@ def test_the_files_return_to_that_moment_too(options):
     assert chosen_backups(plan(cluster, at=request.at), request, cluster) == {MEDIA: 12 * HOUR}
     went_back = replace(pin("dead", 21), restore_point=RestorePoint(backup_ts=12 * HOUR, generation=21 * HOUR))
     [step] = plan(facts([], {MEDIA: went_back}, continuous=listing), **options).steps
-    later = step.snapshot.later_files
+    later = step.snapshot.record().later_files
     assert (step.snapshot.id, later.snapshot, later.moment) == ("a6", "a13", 12 * HOUR)
 
 
@@ -301,7 +301,10 @@ def test_files_are_completed_across_a_move_but_not_from_other_content(event, lat
     second = begin_generation(first, event, "b", 12 * HOUR)
     cluster = facts([], {MEDIA: second}, continuous=Listing(increments=[increment(6, first), increment(13, second)]))
     [step] = plan(cluster, at=11 * HOUR).steps
-    assert (step.snapshot.id, step.snapshot.later_files and step.snapshot.later_files.snapshot) == ("a6", later)
+    assert (step.snapshot.id, step.snapshot.record().later_files and step.snapshot.later_files.snapshot) == (
+        "a6",
+        later,
+    )
 
 
 @pytest.mark.parametrize("is_wal", [False, True])

@@ -12,6 +12,7 @@ from manor.data.backup import drill, restore
 from manor.data.backup.continuous import moments, replay
 from manor.data.backup.continuous.last_writes import store_last_writes
 from manor.data.backup.model import BackupFailed
+from manor.data.backup.snapshots import ReplayedBase
 from manor.host.kernel import process
 from tests.data.backup.continuous.streamed import FILL, Streamed, kill_named, problems, processes_named
 from tests.data.backup.test_dumps import POSTGRES
@@ -267,7 +268,7 @@ def test_a_deleted_database_gets_an_increment_if_its_stream_lacks_writes(machine
     store_last_writes(node, KEY)
 
     latest = max(moments.candidates(database.listing(), None), key=lambda snapshot: snapshot.time)
-    assert (latest.replay is None) == is_stream_behind
+    assert (not isinstance(latest, ReplayedBase)) == is_stream_behind
     database.kill_service()
     database.start()
     database.query("delete from t")

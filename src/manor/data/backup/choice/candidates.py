@@ -15,13 +15,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-from msgspec.structs import replace
-
 from manor.data.backup import history
 from manor.data.backup.continuous import moments
 from manor.data.backup.continuous.model import Listing
-from manor.data.backup.model import BackupSnapshot, LaterFiles, PublishedPoint
+from manor.data.backup.model import PublishedPoint
 from manor.data.backup.sets import FILES
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, LaterFiles, ReplayedBase
 from manor.model.volumes.pin import RestorePoint, VolumePin
 
 
@@ -55,21 +54,21 @@ class VolumeBackups:
 
     def offer_point(self, point: RestorePoint, cluster: str) -> list[BackupSnapshot]:
         """Return the candidates among which is the one that an earlier restore has used, from `cluster`'s backups."""
-        replays = [one for one in moments.candidates(self.continuous, point.backup_ts) if one.replay is not None]
+        replays = [one for one in moments.candidates(self.continuous, point.backup_ts) if isinstance(one, ReplayedBase)]
         traced = history.trace([*self.snapshots, *replays], self.cluster, self.pin, self.now)
         return traced + self._completed([one for one in traced if one.cluster == cluster], point.backup_ts)
 
     def later_than(self, chosen: BackupSnapshot, at: int) -> list[BackupSnapshot]:
         """Return the usable backups of the same volume after a moment, oldest first."""
         own = [one for one in self._traced if (one.cluster, one.volume_id) == (chosen.cluster, chosen.volume_id)]
-        later = (one for one in own if one.time > at and not one.stale and not one.spare)
+        later = (one for one in own if one.time > at and not one.stale and not one.is_spare)
         return sorted(later, key=lambda one: (one.time, one.sequence))
 
     def _completed(self, traced: list[BackupSnapshot], at: int | None) -> list[BackupSnapshot]:
         """Bring each cluster's last backup before a moment up to that."""
         if at is None:
             return traced
-        earlier = (one for one in traced if one.time <= at and not one.stale and not one.spare)
+        earlier = (one for one in traced if one.time <= at and not one.stale and not one.is_spare)
         last = {one.cluster: one for one in sorted(earlier, key=history.age_order)}
         return [self._with_later_files(one, at) if one is last.get(one.cluster) else one for one in traced]
 
@@ -95,4 +94,6 @@ def with_later_files(
         witnesses.append(following.id)
     witness = next(iter(witnesses), "")
     later_files = LaterFiles(snapshot=following.id, moment=at, snapshot_time=following.time, witness=witness)
-    return replace(chosen, later_files=later_files)
+    return CompletedFiles(
+        **chosen.facts(), later_files=later_files, is_continuous=chosen.is_continuous, set_id=chosen.in_set
+    )

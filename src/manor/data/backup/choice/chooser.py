@@ -9,7 +9,8 @@ from manor.data.backup.choice.candidates import VolumeBackups
 from manor.data.backup.choice.newest import Choice, find_newest
 from manor.data.backup.choice.uncovered import refuse_gap, refuse_unsaved_content
 from manor.data.backup.history import UnclearChoice, age_order, format_time, short_id
-from manor.data.backup.model import STORED, BackupSnapshot, PublishedPoint, is_future
+from manor.data.backup.model import PublishedPoint
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.pin import RestorePoint, VolumePin
 
 
@@ -96,9 +97,13 @@ def _compare_with_files(chosen: BackupSnapshot, snapshots: Sequence[BackupSnapsh
         return snapshot.time, snapshot.sequence
 
     earlier = [other for other in snapshots if other.cluster == chosen.cluster and order(other) <= order(chosen)]
-    off_site = [other for other in earlier if other.method != STORED and not other.stale and not other.is_continuous]
+    off_site = [
+        other
+        for other in earlier
+        if not isinstance(other, StoredBackup) and not other.stale and not other.is_continuous
+    ]
     last_two = sorted(off_site, key=order)[-2:]
-    if not chosen.is_dump or [other.spare for other in last_two] != [True, False]:
+    if not chosen.is_dump or [other.is_spare for other in last_two] != [True, False]:
         return []
     spare, backup = last_two
     files = spare if backup.is_dump else backup

@@ -11,7 +11,8 @@ import msgspec
 from manor.data.backup.choice.candidates import VolumeBackups
 from manor.data.backup.choice.chooser import point_in_force
 from manor.data.backup.continuous.model import Listing
-from manor.data.backup.model import OFF_SITE, BackupSnapshot, PublishedPoint
+from manor.data.backup.model import OFF_SITE, PublishedPoint
+from manor.data.backup.snapshots import AnyKind, BackupSnapshot
 from manor.model.project_section import MountRecord
 from manor.model.views.events import Period
 from manor.model.views.volumes import Inventory
@@ -95,7 +96,7 @@ class ClusterFacts:
     def with_times(self, times: Mapping[str, int]) -> ClusterFacts:
         """Return the facts with other times for the backups that have these ids."""
 
-        def dated(snapshots: Sequence[BackupSnapshot]) -> list[BackupSnapshot]:
+        def dated(snapshots: Sequence[AnyKind]) -> list[AnyKind]:
             return [msgspec.structs.replace(one, time=times.get(one.id, one.time)) for one in snapshots]
 
         continuous = msgspec.structs.replace(self.continuous, increments=dated(self.continuous.increments))

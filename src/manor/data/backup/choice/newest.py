@@ -6,14 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from manor.data.backup.history import THIS_CLUSTER, UnclearChoice, age_order, format_time, short_id
-from manor.data.backup.model import (
-    RECOVERY_WITHIN_MS,
-    STORED,
-    BackupSnapshot,
-    choose_snapshot,
-    is_future,
-    rival_clusters,
-)
+from manor.data.backup.model import RECOVERY_WITHIN_MS, choose_snapshot, rival_clusters
+from manor.data.backup.snapshots import BackupSnapshot, StoredBackup, is_future
 from manor.model.volumes.pin import VolumePin
 
 
@@ -28,7 +22,7 @@ def find_newest(
     candidates: Sequence[BackupSnapshot], cluster: str, pin: VolumePin | None, at: int | None, now: int
 ) -> Choice:
     """Return the newest of these traced backups, or the newest up to `at`. Raises UnclearChoice."""
-    traced = [snapshot for snapshot in candidates if not snapshot.spare]
+    traced = [snapshot for snapshot in candidates if not snapshot.is_spare]
     valid = [snapshot for snapshot in traced if not snapshot.stale]
     until = max((snapshot.time for snapshot in traced), default=0) if at is None else at
     source = _choose_cluster(valid, cluster, until, now)
@@ -94,7 +88,7 @@ def _refuse_unordered(snapshots: Sequence[BackupSnapshot], chosen: BackupSnapsho
     dated = [other for other in snapshots if other.generation == chosen.generation and not is_future(other.time, now)]
     rival = max(dated, key=age_order, default=None)
     if rival is not None and (
-        not chosen.sequence or rival.method == STORED or rival.is_continuous != chosen.is_continuous
+        not chosen.sequence or isinstance(rival, StoredBackup) or rival.is_continuous != chosen.is_continuous
     ):
         raise UnclearChoice(
             f"{_describe_date(chosen)}, and {short_id(rival)} of {format_time(rival.time)} may be newer;"
@@ -129,7 +123,7 @@ def _describe_passed_over(snapshot: BackupSnapshot, cluster: str) -> str:
 
 
 def _choose_cluster(snapshots: Sequence[BackupSnapshot], cluster: str, until: int, now: int) -> str | None:
-    off_site = [snapshot for snapshot in snapshots if snapshot.method != STORED]
+    off_site = [snapshot for snapshot in snapshots if not isinstance(snapshot, StoredBackup)]
     if all(snapshot.cluster == cluster for snapshot in off_site):
         return cluster
     chosen = choose_snapshot(off_site, cluster, until, now)

@@ -11,8 +11,8 @@ from manor.data.backup.choice.candidates import continuous_candidates
 from manor.data.backup.choice.facts import ClusterFacts, RestoreRequest, is_selected
 from manor.data.backup.continuous.model import Listing
 from manor.data.backup.history import format_moment, format_time
-from manor.data.backup.model import BackupSnapshot
 from manor.data.backup.sets import FILES
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles
 from manor.deploy.client.tables import span_ms
 from manor.model.volumes.node_copies import node_of_copy
 
@@ -52,7 +52,7 @@ def complete_chosen_sets(
     later = {
         key: facts.backups_of(snapshot.volume, snapshots).later_than(snapshot, at)
         for key, snapshot in found.items()
-        if snapshot.later_files is None
+        if not isinstance(snapshot, CompletedFiles)
     }
     return sets.complete_sets(found, later)
 
@@ -64,7 +64,7 @@ def compare_volumes(
     wanted = None if request.at is None else min(request.at, facts.asked_at or facts.now)
     unchanged = [snapshot.id for snapshot in chosen if facts.is_unchanged_since(snapshot)]
     shortfalls = list(describe_shortfalls(chosen, facts.continuous, wanted, unchanged))
-    if any(snapshot.set_id for snapshot in chosen):
+    if any(snapshot.in_set for snapshot in chosen):
         mix = sets.describe_mix(chosen)
     else:
         is_by_time = request.at is not None and not any(snapshot.is_continuous for snapshot in chosen)
@@ -80,7 +80,7 @@ def _split_run(chosen: Sequence[BackupSnapshot], snapshots: Sequence[BackupSnaps
     latest = max((snapshot.time for snapshot in chosen), default=0)
     for own in chosen:
         same_volume = (other for other in snapshots if (other.volume, other.cluster) == (own.volume, own.cluster))
-        times = (other.time for other in same_volume if not other.spare)
+        times = (other.time for other in same_volume if not other.is_spare)
         following = min((time for time in times if time > latest), default=None)
         if following is not None and following - latest < latest - own.time:
             gap = span_ms(latest - own.time)

@@ -9,7 +9,7 @@ from manor.config.errors import ManorError
 from manor.data.backup.continuous import moments
 from manor.data.backup.continuous.model import Listing
 from manor.data.backup.history import UnclearChoice, format_moment, format_time
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import BackupSnapshot, ReplayedBase
 from manor.model.volumes.pin import VolumePin
 
 
@@ -62,7 +62,7 @@ def refuse_gap(
     The arguments are those of `refuse_unsaved_content`.
     """
     needed = at - 999 if at == _end_of_second(at) else at  # `manor backup list` shows the last second, whole or not
-    if chosen.replay is None or chosen.replay.moment is None or chosen.replay.moment >= needed:
+    if not isinstance(chosen, ReplayedBase) or chosen.replay.moment is None or chosen.replay.moment >= needed:
         return
     known = _known_backups(chosen, snapshots, listing)
     following = min((snapshot.time for snapshot in known if snapshot.time > at), default=None)

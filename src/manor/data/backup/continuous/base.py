@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from manor.data.backup import take
 from manor.data.backup.continuous import wal_files
 from manor.data.backup.continuous.jobs import Job, Outcome
-from manor.data.backup.continuous.model import BASE, Base, Stream
+from manor.data.backup.continuous.model import Base, Stream
 from manor.data.backup.continuous.replication_slots import leave_out_slots
 from manor.data.backup.continuous.repository import BASE_TAG
 from manor.data.backup.continuous.spool import Spool
@@ -25,6 +25,7 @@ from manor.data.backup.drill_lock import find_request
 from manor.data.backup.model import BackupFailed, Capture, Target, has_passed
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.pending_swap import is_being_replaced
+from manor.data.backup.snapshots import BASE, BaseBackup
 
 NEW_BASE_FILE: Final = "new-base"  # in a volume's private directory: `manor backup now` asks for one
 _BASE_EVERY_MS: Final = 86_400_000
@@ -80,7 +81,7 @@ def take_base(node: Node, stream: Stream) -> Base:
     """Raises ManorError, OSError, and BlockingIOError if a backup or restore of the volume is running."""
     with take.working_on(node, stream.volume, wait=False) as work:
         target = node.target(stream.volume)
-        snapshot = replace(take.describe(node, target), method=BASE)
+        snapshot = BaseBackup(**take.describe(node, target).facts(method=BASE))
         control = wal_files.read_control(target.path, stream.directory)
         if snapshot.generation != stream.generation or not control.is_in_production:
             raise BackupFailed("method", "the database has stopped or was replaced")

@@ -16,10 +16,11 @@ from msgspec.structs import replace
 from manor.data.backup import methods, take
 from manor.data.backup.continuous.repository import INCREMENT_TAG
 from manor.data.backup.databases import find_memory_server
-from manor.data.backup.model import BackupFailed, BackupSnapshot, Target
+from manor.data.backup.model import BackupFailed, Target
 from manor.data.backup.node import Node, now_ms
 from manor.data.backup.paused_copy import CannotCopy, is_settled
 from manor.data.backup.sets import FILES
+from manor.data.backup.snapshots import IncrementBackup, SnapshotRecord
 from manor.host.databases.survey import find_servers
 from manor.host.journal import log
 from manor.host.kernel.files import remove_tree, write_whole
@@ -48,7 +49,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     sequence: int = 0
     checked_at: int = 0
     rest_s: float = EVERY_S
-    last: BackupSnapshot | None = None  # the last increment, without its id and time
+    last: SnapshotRecord | None = None  # the last increment, without its id and time
     inode: int = 0  # of the directory that it was taken of
 
     def gap_until(self, time: int) -> int:
@@ -84,8 +85,11 @@ def back_up_changes(
         if is_last or is_lost or fingerprint != state.fingerprint or not fingerprint:
             # The number survives the loss of the state, and a clock that is set back.
             sequence = max(state.sequence + 1, now)
-            snapshot = replace(take.describe(node, target), sequence=sequence, gap_since=state.gap_until(now))
-            state = _State(fingerprint=fingerprint, sequence=sequence, last=snapshot, inode=target.path.stat().st_ino)
+            snapshot = IncrementBackup(
+                **take.describe(node, target).facts(sequence=sequence), gap_since=state.gap_until(now)
+            )
+            inode = target.path.stat().st_ino
+            state = _State(fingerprint=fingerprint, sequence=sequence, last=snapshot.record(), inode=inode)
             try:
                 method = _store(node, target, snapshot, work)
             except CannotCopy as error:
@@ -111,7 +115,7 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     if replaced is None or not has_stayed or pin.id != state.last.volume_id:
         return replace(state, last=None)
     ended_at = min(pin.began_at - 1, kept[replaced])
-    snapshot = replace(state.last, sequence=state.sequence + 1, gap_since=state.gap_until(ended_at))
+    snapshot = IncrementBackup(**state.last.facts(sequence=state.sequence + 1), gap_since=state.gap_until(ended_at))
     try:
         _store(node, dataclasses.replace(target, path=replaced), snapshot, work, ended_at)
     except BackupFailed as error:
@@ -123,7 +127,7 @@ def _back_up_replaced(node: Node, target: Target, pin: VolumePin, state: _State,
     return replace(state, sequence=snapshot.sequence, last=None)
 
 
-def _store(node: Node, target: Target, snapshot: BackupSnapshot, work: Path, time: int | None = None) -> str:
+def _store(node: Node, target: Target, snapshot: IncrementBackup, work: Path, time: int | None = None) -> str:
     """Return the method."""
     capture = methods.capture_files(target, work, is_saved=True)
     if capture.stream is not None or capture.method == UNSAFE:

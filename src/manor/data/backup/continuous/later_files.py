@@ -15,10 +15,11 @@ from typing import Final
 from manor.data.backup.continuous.file_changes import TOP, Change, Comparison, ListedFile, SnapshotFiles
 from manor.data.backup.continuous.wal_files import opened_directory
 from manor.data.backup.history import format_moment
-from manor.data.backup.model import BackupFailed, BackupSnapshot, LaterFiles
+from manor.data.backup.model import BackupFailed
 from manor.data.backup.node import now_ms
 from manor.data.backup.restic import Restic, literal_pattern
 from manor.data.backup.snapshot_trees import permissions
+from manor.data.backup.snapshots import BackupSnapshot, CompletedFiles, LaterFiles
 from manor.data.backup.sparse_files import dig_holes
 from manor.host.backup_settings import TRANSFER_WITHIN_S
 from manor.host.kernel.files import remove_tree
@@ -30,14 +31,13 @@ _SPARSE_BYTES_MIN: Final = 1 << 20  # each such file costs a process
 
 def last_change(restic: Restic, snapshot: BackupSnapshot) -> int:
     """Return when the newest change in a snapshot was made. Its own time is when restic began. Raises BackupFailed."""
-    latest = now_ms() if snapshot.later_files is None else snapshot.later_files.snapshot_time
+    latest = snapshot.later_files.snapshot_time if isinstance(snapshot, CompletedFiles) else now_ms()
     return SnapshotFiles(restic, snapshot.id).last_change(latest)
 
 
-def bring_to_moment(restic: Restic, snapshot: BackupSnapshot, data: Path, scratch: Path) -> None:
+def bring_to_moment(restic: Restic, snapshot: CompletedFiles, data: Path, scratch: Path) -> None:
     """Apply the `later_files` of a snapshot that was downloaded to `data`. Raises BackupFailed, OSError."""
     later = snapshot.later_files
-    assert later is not None
     earlier = SnapshotFiles(restic, snapshot.id)
     if (changed_at := earlier.last_change(later.snapshot_time)) > later.moment:
         cause = f"the backup {snapshot.id[:8]} was still being taken at that moment, and has later changes"

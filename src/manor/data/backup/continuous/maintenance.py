@@ -11,7 +11,7 @@ from manor.config.polling import polls, wait_for
 from manor.data.backup.continuous import increments, retention, second_copy
 from manor.data.backup.continuous.base import NEW_BASE_FILE
 from manor.data.backup.continuous.catch_up import CATCH_UP_FILE
-from manor.data.backup.continuous.model import BASE, Listing
+from manor.data.backup.continuous.model import Listing
 from manor.data.backup.continuous.repository import list_continuous
 from manor.data.backup.continuous.streamer import SPOOLS
 from manor.data.backup.leader_contact import is_cut_off
@@ -61,10 +61,13 @@ def _by_identity(listing: Listing, cluster: str) -> dict[tuple[str, str], tuple[
     for settings in listing.settings:
         if (stream := settings.stream).cluster == cluster:
             part_of(stream.volume, stream.volume_id, stream.generation, stream.node).settings.append(settings)
-    for snapshot in (*listing.bases, *listing.increments):
-        if snapshot.cluster == cluster:
-            part = part_of(snapshot.volume, snapshot.volume_id, snapshot.generation, snapshot.node)
-            (part.bases if snapshot.method == BASE else part.increments).append(snapshot)
+    for base in listing.bases:
+        if base.cluster == cluster:
+            part_of(base.volume, base.volume_id, base.generation, base.node).bases.append(base)
+    for increment in listing.increments:
+        if increment.cluster == cluster:
+            part = part_of(increment.volume, increment.volume_id, increment.generation, increment.node)
+            part.increments.append(increment)
     return {identity: (writers[identity][1], part) for identity, part in parts.items()}
 
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 import msgspec
 
-from manor.data.backup.model import BackupSnapshot
-
-BASE: Final = "base"  # the method of a base
+from manor.data.backup.snapshots import BaseBackup, IncrementBackup, SnapshotRecord
 
 
 def segment_name(timeline: int, position: int, segment_bytes: int) -> str:
@@ -89,8 +86,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
 class Listing(msgspec.Struct, frozen=True, kw_only=True):
     pieces: list[Piece] = []
-    bases: list[BackupSnapshot] = []
-    increments: list[BackupSnapshot] = []
+    bases: list[BaseBackup] = []
+    increments: list[IncrementBackup] = []
     settings: list[Settings] = []
 
     def streams(self) -> dict[str, list[Piece]]:
@@ -100,12 +97,12 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
             streams.setdefault(piece.stream.id, []).append(piece)
         return streams
 
-    def bases_of(self, pieces: Iterable[Piece]) -> list[tuple[Base, BackupSnapshot]]:
+    def bases_of(self, pieces: Iterable[Piece]) -> list[tuple[Base, BaseBackup]]:
         """Return those bases of a stream that still exist, oldest first."""
         known = sorted({base for piece in pieces for base in piece.bases}, key=lambda base: (base.end, base.time))
         return [(base, snapshot) for base in known for snapshot in self.bases if snapshot.id.startswith(base.id)]
 
-    def settings_after(self, base: BackupSnapshot, stream: Stream) -> list[Settings]:
+    def settings_after(self, base: BaseBackup, stream: Stream) -> list[Settings]:
         """Return the changes to a stream's settings that one of its bases may lack, oldest first."""
         later = (one for one in self.settings if one.stream.id == stream.id and one.time >= base.time)
         return sorted(later, key=lambda one: one.time)
@@ -124,6 +121,25 @@ class Listing(msgspec.Struct, frozen=True, kw_only=True):
     def volumes(self) -> set[str]:
         snapshots = (*self.bases, *self.increments)
         return {snapshot.volume for snapshot in snapshots} | {piece.stream.volume for piece in self.pieces}
+
+    def record(self) -> ListingRecord:
+        bases = [base.record() for base in self.bases]
+        increments = [increment.record() for increment in self.increments]
+        return ListingRecord(pieces=self.pieces, bases=bases, increments=increments, settings=self.settings)
+
+
+class ListingRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A `Listing` in a message."""
+
+    pieces: list[Piece] = []
+    bases: list[SnapshotRecord] = []
+    increments: list[SnapshotRecord] = []
+    settings: list[Settings] = []
+
+    def parse(self) -> Listing:
+        bases = [base.parse_as(BaseBackup) for base in self.bases]
+        increments = [increment.parse_as(IncrementBackup) for increment in self.increments]
+        return Listing(pieces=self.pieces, bases=bases, increments=increments, settings=self.settings)
 
 
 def unbroken_run(pieces: Iterable[Piece], position: int) -> list[Piece]:

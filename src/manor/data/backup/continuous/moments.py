@@ -15,7 +15,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from manor.data.backup.continuous.model import Base, Fork, Listing, Piece, Stream, unbroken_run
-from manor.data.backup.model import END_OF_TIME_MS, BackupSnapshot, Replay
+from manor.data.backup.model import END_OF_TIME_MS
+from manor.data.backup.snapshots import BackupSnapshot, BaseBackup, IncrementBackup, Replay, ReplayedBase
 from manor.model.volumes.pin import Arrival
 
 
@@ -37,7 +38,7 @@ class _Reach(NamedTuple):
     """How far a stream gets from a base. `latest` exceeds `until` only if the node's clock was set back."""
 
     base: Base
-    snapshot: BackupSnapshot
+    snapshot: BaseBackup
     until: int
     latest: int
     end: int  # the position in the WAL
@@ -48,7 +49,7 @@ class _Reach(NamedTuple):
 
 def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     """Return the increments, and each stream as a backup at the time `at`, or as near before it as the stream gets."""
-    found = list(listing.increments)
+    found: list[BackupSnapshot] = list(listing.increments)
     for pieces in listing.streams().values():
         usable = [reach for reach in _usable_bases(listing, pieces) if at is None or reach.base.time <= at]
         if usable:
@@ -57,7 +58,7 @@ def candidates(listing: Listing, at: int | None) -> list[BackupSnapshot]:
     return found
 
 
-def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) -> BackupSnapshot:
+def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) -> ReplayedBase:
     """Return a base with its replay, which ends where it is planned, whatever is uploaded afterwards."""
     moment = None if at is None or at == END_OF_TIME_MS else min(at, reach.latest)
     settings, settings_until = _settings_at(listing, stream, reach, END_OF_TIME_MS if moment is None else moment)
@@ -72,7 +73,7 @@ def _as_backup(listing: Listing, stream: Stream, reach: _Reach, at: int | None) 
         settings_until=settings_until,
         parent=reach.parent,
     )
-    return replace(reach.snapshot, time=reach.until if at is None else min(at, reach.until), replay=replay)
+    return ReplayedBase(**reach.snapshot.facts(time=reach.until if at is None else min(at, reach.until)), replay=replay)
 
 
 def _settings_at(listing: Listing, stream: Stream, reach: _Reach, moment: int) -> tuple[str, int | None]:
@@ -96,9 +97,8 @@ def _last_before_losses(listing: Listing, stream: Stream, reach: _Reach) -> list
     return [since for since, until in periods if any(since < time < until for time in reported)]
 
 
-def with_all_wal(planned: BackupSnapshot, listing: Listing) -> BackupSnapshot:
+def with_all_wal(planned: ReplayedBase, listing: Listing) -> ReplayedBase:
     """Return a planned replay with all that a later listing has of its stream."""
-    assert planned.replay is not None
     pieces = listing.streams().get(planned.replay.stream, [])
     for reach in _usable_bases(listing, pieces):
         if reach.snapshot.id == planned.id and reach.end > planned.replay.end:
@@ -172,7 +172,7 @@ def _own_bases(listing: Listing, pieces: Sequence[Piece]) -> list[_Reach]:
     return [reach for reach in reaches if reach is not None]
 
 
-def _reach_from(base: Base, snapshot: BackupSnapshot, pieces: Sequence[Piece]) -> _Reach | None:
+def _reach_from(base: Base, snapshot: BaseBackup, pieces: Sequence[Piece]) -> _Reach | None:
     run = unbroken_run(pieces, base.redo)
     if not run or run[-1].end < base.end:
         return None
@@ -181,7 +181,7 @@ def _reach_from(base: Base, snapshot: BackupSnapshot, pieces: Sequence[Piece]) -
     return _Reach(base, snapshot, until, latest, run[-1].end, run[-1].settings_until)
 
 
-def _inherited_base(listing: Listing, pieces: Sequence[Piece], first: BackupSnapshot) -> _Reach | None:
+def _inherited_base(listing: Listing, pieces: Sequence[Piece], first: BaseBackup) -> _Reach | None:
     """Return the restored content that a stream began with as a base, while the repository has all its parts.
 
     It has the files of the parent's base, and describes the volume as the stream's `first` own base does.
@@ -236,7 +236,7 @@ def spans(listing: Listing) -> list[Span]:
             )
             for until, first in first_by_end.items()
         ]
-    increments: dict[tuple[str, str, str], list[BackupSnapshot]] = {}
+    increments: dict[tuple[str, str, str], list[IncrementBackup]] = {}
     for snapshot in sorted(listing.increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence)):
         increments.setdefault((snapshot.volume, snapshot.cluster, snapshot.volume_id), []).append(snapshot)
     for own in increments.values():
@@ -244,9 +244,9 @@ def spans(listing: Listing) -> list[Span]:
     return sorted(found, key=lambda span: (span.since, span.volume))
 
 
-def _spans_of_increments(increments: Sequence[BackupSnapshot]) -> Iterator[Span]:
+def _spans_of_increments(increments: Sequence[IncrementBackup]) -> Iterator[Span]:
     """Yield the spans of one volume's increments, which are in their order. A delay or new content ends one."""
-    run: list[BackupSnapshot] = []
+    run: list[IncrementBackup] = []
     for snapshot, following in zip_longest(increments, increments[1:]):
         run.append(snapshot)
         is_last = following is None or following.origin > snapshot.generation

@@ -13,8 +13,9 @@ from manor.data.backup.continuous.model import Piece, Stream, unbroken_run
 from manor.data.backup.continuous.repository import WAL_DIRECTORY, list_continuous
 from manor.data.backup.continuous.wal_files import opened_directory
 from manor.data.backup.continuous.wal_records import find_cut
-from manor.data.backup.model import BackupFailed, Recovery, Replay
+from manor.data.backup.model import BackupFailed, Recovery
 from manor.data.backup.restic import Restic
+from manor.data.backup.snapshots import Replay
 from manor.host.backup_settings import TRANSFER_WITHIN_S
 from manor.host.kernel.files import remove_tree
 

@@ -13,7 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from manor.data.backup.continuous.model import Listing, Piece, Settings, Stream
-from manor.data.backup.restic import Listed, Restic, snapshot_of, volume_tags
+from manor.data.backup.restic import Listed, Restic, record_of, volume_tags
+from manor.data.backup.snapshots import BaseBackup, IncrementBackup
 
 _PIECE_TAG: Final = "manor-wal"
 BASE_TAG: Final = "manor-base"
@@ -38,9 +39,10 @@ def continuous_among(snapshots: Sequence[Listed]) -> Listing:
             elif _SETTINGS_TAG in tags:
                 settings = msgspec.json.decode(unquote(tags["settings"]), type=Settings)
                 listing.settings.append(replace(settings, id=listed.id))
-            elif BASE_TAG in tags or INCREMENT_TAG in tags:
-                found = listing.bases if BASE_TAG in tags else listing.increments
-                found.append(replace(snapshot_of(listed), is_continuous=True))
+            elif BASE_TAG in tags:
+                listing.bases.append(record_of(listed).parse_as(BaseBackup))
+            elif INCREMENT_TAG in tags:
+                listing.increments.append(record_of(listed).parse_as(IncrementBackup))
     return listing
 
 

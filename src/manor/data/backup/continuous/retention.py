@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from manor.data.backup.continuous.model import Listing, Piece, unbroken_run
-from manor.data.backup.model import BackupSnapshot
+from manor.data.backup.snapshots import IncrementBackup
 
 _HOUR_MS: Final = 3_600_000
 _THINNING: Final = ((48 * _HOUR_MS, 6 * _HOUR_MS), (3 * _HOUR_MS, _HOUR_MS))  # from this age on, one in this time
@@ -52,7 +52,7 @@ def _needed_of_stream(listing: Listing, pieces: Sequence[Piece], horizon: int, n
 
 
 def _needed_increments(
-    increments: Sequence[BackupSnapshot], horizon: int, now: int, *, keeps_last: bool
+    increments: Sequence[IncrementBackup], horizon: int, now: int, *, keeps_last: bool
 ) -> Iterator[str]:
     ordered = sorted(increments, key=lambda snapshot: (snapshot.generation, snapshot.sequence))
     recent = [snapshot for snapshot in ordered if snapshot.time > horizon]

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from manor.data.backup.continuous.model import Stream
 from manor.data.backup.continuous.wal_files import LONG_PAGE_HEADER_BYTES, PAGE_HEADER
-from manor.data.backup.model import is_future
+from manor.data.backup.snapshots import is_future
 
 _RECORD_HEADER: Final = struct.Struct("<I4xQBB6x")  # length, previous record, info, resource manager
 _ALIGNMENT: Final = 8
