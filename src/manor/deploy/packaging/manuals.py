@@ -90,18 +90,28 @@ def _can_run(command: str) -> bool:
 
 
 def _texts() -> Iterator[tuple[str, str]]:
-    from argparse_manpage.manpage import Manpage
-
     day = time.strftime("%Y-%m-%d", time.gmtime(sources.commit_time()))
     for name, entry in sources.entry_points().items():
         if _can_run(name):
             parser = parser_of(entry, name)
             yield from ((path.format(name=name), completion_script(parser, shell)) for shell, path in SHELLS.items())
             for command in _with_subcommands(parser):
-                page = Manpage(command)
-                page.prog, page.date, page.source, page.manual = command.prog.replace(" ", "-"), day, "manor", "manor"
-                page.description = (command.description or "").partition("\n")[0]
-                yield f"usr/share/man/man1/{page.prog}.1.gz", str(page)
+                title = command.prog.replace(" ", "-")
+                yield f"usr/share/man/man1/{title}.1.gz", _man_page(title, command, day)
+
+
+def _man_page(title: str, parser: argparse.ArgumentParser, day: str) -> str:
+    """Put a command's help under the headings of man(7). argparse-manpage has no wheel, which nodes would need."""
+
+    def escaped(text: str) -> str:
+        return "\n".join("\\&" + line.replace("\\", "\\e").replace("-", "\\-") for line in text.splitlines())
+
+    usage, _, rest = parser.format_help().partition("\n\n")
+    summary = (parser.description or title).strip().partition("\n")[0].rstrip(".")
+    return (
+        f'.TH "{title.upper()}" 1 "{day}" "manor"\n.SH NAME\n{title} \\- {summary}\n'
+        f".SH SYNOPSIS\n.nf\n{escaped(usage)}\n.fi\n.SH DESCRIPTION\n.nf\n{escaped(rest)}\n.fi\n"
+    )
 
 
 if __name__ == "__main__":
