@@ -444,3 +444,36 @@ def test_a_planted_defect_is_found(project, monkeypatch, defect, check, command,
     monkeypatch.setattr(*defect)
     with pytest.raises(AssertionError, match=symptom):
         check(project, command)
+
+
+PASSWORD = {"basic-auth": {"me": "{SHA}" + "a" * 27 + "="}}
+OFFICE = {"allow": ["203.0.113.0/24"]}
+
+
+def serving(*routes, **keys):
+    web = {"routes": [{"domain": "shop.test"} | route for route in routes]} | keys
+    return ReleaseSpec.read({"daemons": {"web": {"image": "i"}}, "role": {"daemons": {"web": web}}})
+
+
+@pytest.mark.parametrize(
+    ("running", "earlier", "lost"),
+    [
+        (serving(PASSWORD), serving({}), "shop.test: password"),
+        (serving(PASSWORD | OFFICE), serving(PASSWORD), "shop.test: allow list"),
+        (serving({}, PASSWORD | {"path": "/admin"}), serving(domains=["shop.test:80"]), "shop.test/admin: password"),
+        (serving(OFFICE), serving(OFFICE, {"path": "/api"}), "shop.test/api: allow list"),
+        (serving(PASSWORD), serving(publish=["8080:80"]), "shop.test: password"),
+        (serving(PASSWORD), serving({"domain": "old.test"}), "shop.test: password"),
+        (serving(PASSWORD), serving(PASSWORD | {"domain": "old.test"}), None),
+        (serving(PASSWORD), serving(publish=["127.0.0.1:8080:80"]), None),
+        (serving(PASSWORD), serving({"redirect": "other.test"}), None),
+        (serving(PASSWORD), serving(), None),
+        (serving({}), serving(PASSWORD), None),
+    ],
+)
+def test_only_a_rollback_that_opens_a_protected_path_is_a_hazard(running, earlier, lost):
+    state = ProjectState(name="shop", version="v2", release=running, declares_itself=True)
+    hazards = planner.make_plan(state, Wanted(release=earlier, rollback_to="v1")).hazards
+    expected = [lost.replace(":", " would be served without its")] if lost else []
+    assert [hazard.message.partition(";")[0] for hazard in hazards] == expected
+    assert planner.make_plan(state, Wanted(release=earlier)).hazards == ()

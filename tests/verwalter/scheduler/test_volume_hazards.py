@@ -1,4 +1,4 @@
-"""The scheduler does not take data away from a service unless an operator has agreed."""
+"""The scheduler does not take data away from a service, or a password from a route, unless an operator has agreed."""
 
 import copy
 import io
@@ -15,6 +15,7 @@ from tests.verwalter.scheduler.test_watch import HALF, problems, report
 from tests.verwalter.scheduler.watched_project import FIRST, WatchedProject
 
 OUTDATED = "`db` would start on the volume `old` at /data instead of the volume `new`, which has its current data"
+OPENED = "shop.test would be served without its password"
 
 
 def mounting(volume, image="db.v2", path="/data"):
@@ -180,3 +181,33 @@ def test_verwalter_ctl_asks_on_a_terminal_and_refuses_a_script(shop, monkeypatch
     status = ctl.main(["update", "shop", *words.split()])
     assert "".join(capsys.readouterr()).count(OUTDATED) == 1
     assert (status, shop.run(60)) == (int(version == "v2"), version)
+
+
+def deploy_password(shop, **keys):
+    """Serve a domain openly in v2, and with a password in v3."""
+    for version, options in (("v2", {}), ("v3", {"basic-auth": {"me": "{SHA}" + "a" * 27 + "="}})):
+        web = FIRST["role"]["daemons"]["web"] | {"routes": [{"domain": "shop.test"} | options]}
+        shop.deploy(version, "web", role={"daemons": FIRST["role"]["daemons"] | {"web": web}}, **keys)
+        assert shop.run(120 if options else 600) == version
+
+
+@pytest.mark.parametrize(
+    ("action", "fields"),
+    [
+        ("rollback", {}),
+        *((action, {"accepted_hazards": []}) for action in ("rollback", "start_update", "force_version")),
+    ],
+)
+def test_a_return_to_a_release_without_the_password_must_be_accepted(shop, action, fields):
+    deploy_password(shop)
+    refusal = answer_to(shop.play, role="shop", action=action, version="v2", **fields)
+    assert [hazard.partition(";")[0] for hazard in refusal["hazards"]] == [OPENED]
+    assert (shop.state.version, shop.state.update) == ("v3", None)
+    shop.act(action, version="v2", accepted_hazards=refusal["hazards"])
+    assert shop.run(120) == "v2"
+
+
+def test_a_watch_alerts_instead_of_removing_a_password(shop):
+    deploy_password(shop, update_watch={"action": "rollback"})
+    shop.failing = {"web.v3": 0.5}
+    assert (shop.run(120), shop.verdict.kept_because) == ("v3", OPENED)

@@ -80,7 +80,7 @@ function Dialog({ action, title, text, confirm, warning, danger, close }: Confir
           <>
             <div role="alert">
               <p class="critical">
-                <strong>This changes which data the services see. Nothing has been done yet.</strong>
+                <strong>This puts data or access at risk. Nothing has been done yet.</strong>
               </p>
               {hazards.map((hazard) => (
                 <p key={hazard}>

@@ -1,12 +1,13 @@
-"""The password and allow list of a path while two releases can answer it. No I/O.
+"""Compare the passwords and allow lists that two releases give a path. No I/O.
 
-A request may reach either release, so it has to pass what both ask. Of two passwords, that of the later release counts.
+In an update, a request may reach either release, so it has to pass what both ask.
+Of two passwords, that of the later release counts.
 """
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -14,7 +15,10 @@ from msgspec.structs import replace
 from manor.model.ingress.route_options import ENTRIES_MAX, RouteOptions
 from manor.model.ingress.routes import Route
 
-_NOBODY: Final = ("0.0.0.0/32",)  # a list cannot be empty
+KEEP_PROTECTION: Final = "to keep that, deploy the earlier code with the current routes"
+
+# An allow list cannot be empty.
+_NOBODY: Final = ("0.0.0.0/32",)
 
 
 def protect_for_both(route: Route, earlier: Sequence[Route], later: Sequence[Route]) -> Route:
@@ -22,7 +26,8 @@ def protect_for_both(route: Route, earlier: Sequence[Route], later: Sequence[Rou
     own = route.options or RouteOptions()
     if route.domain is None or own.redirect is not None:
         return route
-    old, new = _options_at(route, earlier), _options_at(route, later)
+    old = _options_at(route, earlier) or RouteOptions()
+    new = _options_at(route, later) or RouteOptions()
     with_password = new if new.basic_auth else old
     changes: dict[str, Any] = {"basic_auth": with_password.basic_auth, "allow": _common_addresses(old.allow, new.allow)}
     if with_password.basic_auth:
@@ -31,13 +36,35 @@ def protect_for_both(route: Route, earlier: Sequence[Route], later: Sequence[Rou
     return route if options == own else replace(route, options=options)
 
 
-def _options_at(route: Route, routes: Iterable[Route]) -> RouteOptions:
-    """Return the options of the most specific of these routes that takes a route's own path."""
+def find_lost_protection(current: Sequence[Route], wanted: Sequence[Route]) -> Iterator[str]:
+    """Yield a line for each address that the wanted routes serve without its current password or allow list."""
+    for address, route in sorted({route.address: route for route in (*wanted, *current) if route.domain}.items()):
+        old = _options_at(route, current) or RouteOptions()
+        new = _options_at(route, wanted) or _options_of_other_names(route, current, wanted)
+        if new is None or new.redirect is not None:
+            continue
+        lost = {"password": old.basic_auth and not new.basic_auth, "allow list": old.allow and not new.allow}
+        if names := [name for name, is_lost in lost.items() if is_lost]:
+            yield f"{address} would be served without its {' and '.join(names)}"
+
+
+def _options_of_other_names(route: Route, current: Sequence[Route], wanted: Sequence[Route]) -> RouteOptions | None:
+    """Return the options with which added domains or public ports serve a route's service, an open one first."""
+    known = {other.domain or str(other) for other in current}
+    added = [other for other in wanted if (other.domain or str(other)) not in known and not other.loopback]
+    names = {other.domain for other in added if (other.service, other.target) == (route.service, route.target)}
+    found = (_options_at(replace(route, domain=name), added) for name in sorted(names, key=str))
+    served = [options for options in found if options is not None and options.redirect is None]
+    return min(served, key=lambda options: options.is_protected, default=None)
+
+
+def _options_at(route: Route, routes: Iterable[Route]) -> RouteOptions | None:
+    """Return the options of the most specific of these routes that takes a route's own path, if one does."""
     own = route.options or RouteOptions()
     others = [other.options or RouteOptions() for other in routes if other.domain == route.domain]
     same = [other for other in others if other.shown_path == own.shown_path]
     covering = same or [other for other in others if other.match != "exact" and other.takes(own.path)]
-    return max(covering, key=lambda one: (len(one.path), one.is_protected), default=RouteOptions())
+    return max(covering, key=lambda one: (len(one.path), one.is_protected), default=None)
 
 
 def _common_addresses(first: tuple[str, ...] | None, second: tuple[str, ...] | None) -> tuple[str, ...] | None:

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from manor.model.declaration import Daemon
-from manor.model.ingress.protection import protect_for_both
+from manor.model.declaration import Daemon, Role
+from manor.model.ingress.protection import find_lost_protection, protect_for_both
 from manor.model.ingress.route_options import DeclaredRoute, RouteOptions
 from manor.model.ingress.routes import Route, long_route, parse_domain, parse_published, scheduled_routes
 from manor.model.ingress.status import has_applied, routes_digest
@@ -104,6 +104,20 @@ def routes_in_slot(name: str, daemon: Daemon, slot: Slot) -> list[Route]:
     """Return the routes that one release declares for a daemon."""
     routes = [*map(parse_domain, daemon.domains), *map(parse_published, daemon.publish)]
     return routes + [long_route(name, route) for route in routes_with_ports(daemon, slot.daemons.get(name))]
+
+
+def routes_of_release(declared: Role, slot: Slot) -> list[Route]:
+    """Return the routes of all daemons of one release."""
+    by_daemon = {name: routes_in_slot(name, daemon, slot) for name, daemon in declared.daemons.items()}
+    return [msgspec.structs.replace(route, service=name) for name, routes in by_daemon.items() for route in routes]
+
+
+def protection_lost_by(role: RoleRound, version: str) -> list[str]:
+    """Return the passwords and allow lists that a return to an earlier version would remove."""
+    if version not in role.releases.usable or role.state.slot not in role.state.slots:
+        return []
+    slots = (role.state.slots[role.state.slot], role.new_slot(version))
+    return list(find_lost_protection(*(routes_of_release(role.role_of(slot), slot) for slot in slots)))
 
 
 def routes_for_both(role: RoleRound, daemon: str) -> list[DeclaredRoute]:

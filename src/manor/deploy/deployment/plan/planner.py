@@ -27,9 +27,12 @@ from manor.deploy.deployment.plan.steps import (
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.state import ProjectState, facts_of
 from manor.model.declaration import PerNode, Role
+from manor.model.ingress.protection import KEEP_PROTECTION, find_lost_protection
+from manor.model.ingress.routes import Route
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.role_state import Setup, Slot
 from manor.model.rules.forecast import forecast_update
+from manor.model.rules.handover import routes_of_release
 from manor.model.rules.one_writer import hands_over, must_stop_first, scaling_refusal
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.releases import declared_role
@@ -52,6 +55,10 @@ class _Contents(msgspec.Struct, frozen=True):
     @property
     def commands(self) -> Mapping[str, ServiceRecord]:
         return self.release.commands
+
+    @property
+    def routes(self) -> list[Route]:
+        return routes_of_release(self.role, Slot(version="", daemons=dict(self.daemons)))
 
 
 def make_plan(state: ProjectState, wanted: Wanted) -> Plan:
@@ -303,6 +310,9 @@ def _release_hazards(state: ProjectState, wanted: Wanted) -> Iterator[Hazard]:
         if not hazard.is_waived_by(wanted.may_start_empty) and not hazard.is_mistaken(state.without_data, state.stores):
             yield Hazard(hazard.message, hazard.service, hazard.volume)
     yield from _shared_database_hazards(wanted.release)
+    if state.declares_itself and is_rollback:
+        routes = (_read_contents(release).routes for release in (state.release, wanted.release))
+        yield from (Hazard(f"{lost}; {KEEP_PROTECTION}") for lost in find_lost_protection(*routes))
     if state.declares_itself and not is_rollback:
         for hazard in find_idle_volume_hazards(old, new, state.volumes):
             if not hazard.is_waived_by(wanted.may_start_empty):

@@ -106,7 +106,7 @@ class VolumeStep(Struct, frozen=True):
 
 
 class Hazard(Struct, frozen=True):
-    """A consequence for data that the user has to accept."""
+    """A consequence for data or access that the user has to accept."""
 
     message: str
     service: str | None = None

@@ -13,6 +13,7 @@ from manor.model import actions
 from manor.model.allowed_domains import DomainAllowance
 from manor.model.cluster_actions import AllowDomain
 from manor.model.ingress.maintenance import EVERY_SERVICE, Maintenance
+from manor.model.ingress.protection import KEEP_PROTECTION
 from manor.model.overtaking import Checked
 from manor.model.responses import Phase
 from manor.model.role_state import (
@@ -76,12 +77,24 @@ def apply(role: RoleRound, action: actions.Action) -> str:
 
 
 def _check_hazards(role: RoleRound, action: actions.VersionChange) -> list[str]:
-    """Refuse hazards that were not accepted. For a client that cannot ask its user, return them as warnings."""
-    found = hazards_of_action(role, action, rollback.rollback_target(role))
+    """Refuse hazards that were not accepted. For a client that cannot ask its user, return them as warnings.
+
+    A leak cannot be undone, so a rollback that removes a route's protection is refused for such a client too.
+    """
+    target = rollback.rollback_target(role)
+    found = hazards_of_action(role, action, target)
     hazards = [hazard.message for hazard in found if not hazard.is_waived_by(action.allow_empty)]
-    if action.accepted_hazards is UNSET:
+    version = None
+    if isinstance(action, actions.StartUpdate | actions.ForceVersion | actions.Rollback):
+        version = action.version or target
+    is_rollback = isinstance(action, actions.Rollback)
+    opened = []
+    if version is not None and (is_rollback or version in slots.history(role)):
+        opened = [f"{lost}; {KEEP_PROTECTION}" for lost in rollback.find_opened_routes(role, version)]
+    hazards += opened
+    if action.accepted_hazards is UNSET and not (opened and is_rollback):
         return hazards
-    if any(hazard not in action.accepted_hazards for hazard in hazards):
+    if any(hazard not in (action.accepted_hazards or ()) for hazard in hazards):
         raise HazardsNotAccepted(hazards)
     return []
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, Failure, as_reverting
+from manor.model.rules.handover import protection_lost_by
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import any_cannot_start
 from manor.model.rules.volume_groups import pinned_hosts
@@ -141,6 +142,11 @@ def volume_obstacle(role: RoleRound, version: str) -> str | None:
             hazard for member in _returning_roles(role, version) for hazard in hazards_of_change(member, version)
         ]
     return hazards[0].consequence if hazards else None
+
+
+def find_opened_routes(role: RoleRound, version: str) -> list[str]:
+    """Return the passwords and allow lists that a return to `version` would remove, also from linked roles."""
+    return [lost for member in [role, *role.partners] for lost in protection_lost_by(member, version)]
 
 
 def _updating_partners(role: RoleRound) -> list[RoleRound]:

@@ -294,7 +294,8 @@ def _find_obstacle(role: RoleRound, fallback: Fallback) -> str | None:
     """Return what rules a rollback out, whatever the settings are."""
     if role.state.update is None and not rollback.can_return_to(role, fallback.version):
         return f"the nodes no longer keep {fallback.version}"
-    return rollback.volume_obstacle(role, fallback.version)
+    opened = rollback.find_opened_routes(role, fallback.version)
+    return rollback.volume_obstacle(role, fallback.version) or next(iter(opened), None)
 
 
 def _explain_keeping(role: RoleRound, fallback: Fallback, data: DataState, setting: Setting) -> str:
