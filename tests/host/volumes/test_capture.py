@@ -52,9 +52,10 @@ def run(*command):
     return b"".join(capture(dump_arguments("shop/db.0", command)[1:]))
 
 
-def test_a_compressor_does_not_hide_the_failure_of_an_unknown_program():
+@pytest.mark.parametrize("shell", ["sh", "bash"])
+def test_a_compressor_does_not_hide_the_failure_of_an_unknown_program(shell):
     with pytest.raises(CaptureFailed, match="status 3: no login"):
-        run("bash", "-c", "(echo half; echo no login >&2; exit 3) | gzip")
+        run(shell, "-c", "(echo half; echo no login >&2; exit 3) | gzip")
     with pytest.raises(CaptureFailed, match="the dump is empty: no login"):
         run("sh", "-c", "echo no login >&2 | gzip")
 
