@@ -18,15 +18,27 @@ class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What was decided about a mounted path. The pin of its volume and its backups have a copy."""
+    """What was decided about a mounted path. The pin of its volume and its backups have a copy.
 
-    path: str  # relative to the project, or as it is written if it is an absolute one outside
-    kind: str  # FILES or DATA
-    volume: str = ""  # read-only files have none
-    is_file: bool = False  # rather than a directory; as DATA, it was missing and is only named like one
-    parts: dict[str, str] = {}  # the mounted paths inside it that share its volume, with their kinds
-    absolute: str = ""  # how the Compose file writes it, if that is an absolute path into the project
-    counts: FileCounts | None = None  # of a writable directory that is only guessed to be files
+    Attributes:
+        path: relative to the project, or as it is written if it is an absolute one outside.
+        kind: FILES or DATA.
+        volume: read-only files have none.
+        is_file: rather than a directory. As DATA, it was missing and is only named like one.
+        parts: the mounted paths inside it that share its volume, with their kinds.
+        absolute: how the Compose file writes it, if that is an absolute path into the project.
+        counts: those of a writable directory that is only guessed to be files.
+        has_files: it is a read-only directory with more than placeholders in it.
+    """
+
+    path: str
+    kind: str
+    volume: str = ""
+    is_file: bool = False
+    parts: dict[str, str] = {}
+    absolute: str = ""
+    counts: FileCounts | None = None
+    has_files: bool = False
 
 
 class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -10,6 +10,7 @@ from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.pull_policy import refresh_period
 from manor.deploy.compose.service import Service
+from manor.deploy.deployment.plan.lacking_files import find_lacking_files
 from tests.deploy.compose.test_compiler import Compiled, directory  # noqa: F401 (fixtures)
 
 IMAGE = "registry.test/product:1"
@@ -143,3 +144,17 @@ def test_only_the_logging_driver_none_discards_output(tmp_path, driver, is_disca
     compiled = Compiled(tmp_path, json.dumps({"services": {"app": {"image": "app", "logging": {"driver": driver}}}}))
     assert compiled.native.configs["app"].discard_output is is_discarded
     assert compiled.native.spec.container_format == container_format
+
+
+@pytest.mark.parametrize(("left", "is_hazard"), [("assets/.gitkeep", True), ("assets/other.js", False)])
+def test_a_read_only_directory_must_not_lose_all_its_files(tmp_path, left, is_hazard):
+    def release():
+        return Compiled(tmp_path, "services: {app: {image: app, volumes: ['./dist:/www:ro']}}").native.spec
+
+    (tmp_path / "dist/assets").mkdir(parents=True)
+    (tmp_path / "dist/index.html").write_text("page")
+    running = release()
+    (tmp_path / "dist/index.html").rename(tmp_path / "dist" / left)
+    hazards = [hazard.message.partition(" and ")[0] for hazard in find_lacking_files(running, release(), ())]
+    assert hazards == ["`dist` has files in the running release"] * is_hazard
+    assert list(find_lacking_files(release(), release(), ())) == []

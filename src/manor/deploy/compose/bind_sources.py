@@ -92,6 +92,10 @@ def _content(names: Iterable[str]) -> set[str]:
     return set(without_desktop_files(names)) - PLACEHOLDERS
 
 
+def _has_files(directory: Path) -> bool:
+    return any(_content(files) for _, _, files in os.walk(directory))
+
+
 def _has_server_files(names: set[str]) -> bool:
     """Return whether these are the files of a database server. Merged into a live database, they would corrupt it."""
     from manor.host.databases.engines import RABBITMQ, servers_in  # only a project with mounts needs that table
@@ -186,6 +190,7 @@ class BindSources:
                 is_file=source.is_file,
                 parts={_storable(part.key): part.files_or_data for part in parts},
                 absolute="" if written == source.key else _storable(written),
+                has_files=source.kind is Kind.CONTENT and _has_files(source.path),
             )
             records.append(record)
         return records

@@ -1,4 +1,4 @@
-"""Notice a checkout that lacks the content of a writable directory, which no node keeps before its first write."""
+"""Notice a checkout that lacks the content of a directory that is read-only, or that no service has written to yet."""
 
 from __future__ import annotations
 
@@ -10,7 +10,14 @@ from manor.model.release import ReleaseSpec
 
 
 def find_lacking_files(current: ReleaseSpec, wanted: ReleaseSpec, existing: Collection[str]) -> Iterator[Hazard]:
-    """Yield a hazard for each directory that would lose most of its untracked files. No I/O."""
+    """Yield a hazard for each directory that would lose all of its files, or most untracked ones if it is writable."""
+    filled = {record.path for record in current.mounts if record.has_files}
+    for record in wanted.mounts:
+        if record.path in filled and not (record.has_files or record.is_file or record.volume):
+            yield Hazard(
+                f"`{visible(record.path)}` has files in the running release and none in this checkout, so the services"
+                " would lose them; build or fetch its content first, or remove the mount"
+            )
     counts = {record.volume: record.counts for record in current.mounts}
     for record in wanted.mounts:
         before = counts.get(record.volume)
