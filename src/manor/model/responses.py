@@ -429,10 +429,9 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     @property
     def unsettled_version(self) -> str | None:
         """The version that an unchanged deployment must still follow, or repeating a failed one would succeed."""
-        is_first = self.rollback_to is None
-        is_starting = self.ready < self.wanted or self.waits_for or self.unproven
+        is_first_starting = self.rollback_to is None and (self.waits_for or self.unproven)
         is_changing_or_failing = self.update or self.cutover or self.crash_loops or self.given_up
-        is_unsettled = (is_first and is_starting) or is_changing_or_failing
+        is_unsettled = self.ready < self.wanted or is_first_starting or is_changing_or_failing
         return self.destination if is_unsettled else None
 
     @property

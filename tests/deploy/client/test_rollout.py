@@ -345,6 +345,7 @@ def test_a_crash_loop_that_has_stopped_fails_nothing():
         "v2, 0 of 1 ready; the crash loop of web began earlier; see `manor status`",
     )
     assert msgspec.convert(READY, RoleInfo).unsettled_version is None
+    assert msgspec.convert(READY | {"rollback_to": "v1", "ready": 0}, RoleInfo).unsettled_version == "v2"
 
 
 def test_the_last_lines_of_a_busy_node_come_on_a_later_page():

@@ -99,8 +99,6 @@ def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
     for name, role in roles.items():
         if role.waits_for:
             session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
-        elif role.ready < role.wanted:
-            session.warn(f"{name} has only {role.ready} of {role.wanted} instances ready; see `manor status`")
         if role.failed_versions:
             from manor.deploy.deployment.execute.rollback import dismiss_rollback
 
