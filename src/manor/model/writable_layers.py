@@ -6,8 +6,12 @@ import msgspec
 
 
 class LayerUsage(msgspec.Struct, frozen=True, gc=False):
-    """The space that an instance's files outside volumes take on the node, and the mount point of that disk."""
+    """The space that an instance's files outside volumes take on the node, and the mount point of that disk.
+
+    `is_unwritten` means that the instance is known to have no file of its own there.
+    """
 
     bytes: int
     disk: str
     is_in_memory: bool = False
+    is_unwritten: bool = False

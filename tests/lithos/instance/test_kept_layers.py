@@ -267,6 +267,27 @@ def test_a_layer_that_cannot_be_stored_still_survives_a_crash(machine):
     assert kept_layers(machine).measure()["shop/web.0"].is_in_memory
 
 
+@pytest.mark.parametrize("path", ["note", "config/second.yaml"], ids=["added", "changed"])
+def test_a_layer_is_unwritten_until_the_service_has_a_file_in_it(machine, path):
+    def is_unwritten():
+        return kept_layers(machine).measure()["shop/web.0"].is_unwritten
+
+    def crash():
+        pid = machine.pid("shop/web.0")
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: not Path(f"/proc/{pid}").exists())
+        machine.wait_states(web_0="ready")
+
+    script = f"trap 'echo more >> /{path}' USR1; while :; do sleep 0.05; done"
+    machine.image("shop/idle", dict.fromkeys(("web", "second"), shell(script, **OPTIONS)))
+    start(machine, web=entry(image="idle"))
+    assert is_unwritten()
+    os.kill(machine.pid("shop/web.0"), signal.SIGUSR1)
+    wait_until(lambda: not is_unwritten())
+    crash()
+    assert not is_unwritten()
+
+
 def test_a_full_layer_is_mounted_again_so_that_its_files_can_be_deleted(machine):
     change_sandbox(machine, **{"writable-root-size": "1Mi", "writable-root-disk-size": "16Mi"})
     start(machine, web=entry())

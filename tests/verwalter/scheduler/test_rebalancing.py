@@ -84,6 +84,20 @@ def test_an_instance_that_may_write_to_the_host_stays():
     assert all(spread(round) == {"n1": 2} for round in play.rounds(10))
 
 
+@pytest.mark.parametrize(("is_unwritten", "wanted"), [(False, {"n1": 2}), (True, {"n1": 1, "n2": 1})])
+def test_an_instance_with_files_outside_volumes_moves_only_in_a_drain(is_unwritten, wanted):
+    def edit(document):
+        for host, node in document["nodes"].items():
+            layer = {"bytes": 1 << 20, "disk": "/", "is_unwritten": is_unwritten and host == "n1"}
+            node["report"]["layers"] = dict.fromkeys(node["report"]["instances"], layer)
+
+    play = crowded(site(2), CLUSTER.replace("count: 3", "count: 2"))
+    edit_input(play, edit)
+    assert spread(after(play, 10)) == wanted
+    set_mode(play, "drain", "n1")
+    assert spread(after(play, 5)) == {"n2": 2}
+
+
 def test_zones_count_before_hosts():
     roles = site(4, "placement: {spread: [zone, host]}") + "nodes: {'*': {labels: {zone: b}}, n1: {labels: {zone: a}}}"
     play = crowded(roles, CLUSTER.replace("count: 3", "count: 4"))

@@ -21,7 +21,7 @@ from manor.host.lithos_files.field_types import InstanceName
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.state import RecordStore
 from manor.lithos.errors import StartDelayed
-from manor.lithos.instance.kept_root import mount_point_of, unmount_kept_root
+from manor.lithos.instance.kept_root import is_unwritten, mount_point_of, unmount_kept_root
 from manor.lithos.validation.results import DesiredState, Instance, LayerPools
 from manor.model.writable_layers import LayerUsage
 
@@ -97,7 +97,8 @@ class KeptLayers:
                         with contextlib.suppress(FileNotFoundError):
                             stored = file.stat()
                             size = stored.st_blocks * _STAT_BLOCK_BYTES
-                            usage[str(name)] = LayerUsage(size, disk, is_in_memory=not stored.st_size)
+                            unwritten = is_unwritten(mount_point_of(file, sandbox, self._places))
+                            usage[str(name)] = LayerUsage(size, disk, not stored.st_size, unwritten)
         return usage
 
     def _spare(self, sandbox: str, pool: Path) -> dict[InstanceName, Path]:

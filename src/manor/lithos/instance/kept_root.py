@@ -24,7 +24,7 @@ from manor.lithos.errors import StartDelayed, StartRefused
 from manor.lithos.instance.disk_layer import mount_new_layer, mount_stored_layer
 from manor.lithos.instance.image_layers import ROOT, Layer, mount_overlay
 from manor.lithos.instance.own_ids import writable_layer_namespace
-from manor.lithos.instance.rootfs import enter_stage, hide_files, log_layer_in_memory
+from manor.lithos.instance.rootfs import FIRST_INODES, count_inodes, enter_stage, hide_files, log_layer_in_memory
 from manor.lithos.validation.results import Instance
 
 # This attribute of the root says what the overlay was mounted from. No container can see a trusted attribute.
@@ -68,6 +68,14 @@ def unmount_kept_root(target: Path) -> None:
         mounts.unmount(target, lazy=True)
     # This also removes the copies in mount namespaces to which the unmount does not propagate.
     target.rmdir()
+
+
+def is_unwritten(root: Path) -> bool:
+    """Return whether a layer is mounted, and has only the files that it had before its first container started."""
+    try:
+        return os.getxattr(root, FIRST_INODES) == count_inodes(root)
+    except OSError:
+        return False
 
 
 def _is_usable(root: Path, sources: bytes) -> bool:

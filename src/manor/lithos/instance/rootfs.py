@@ -65,6 +65,9 @@ BYTES_PER_INODE: Final = 4096
 CGROUP_VIEW: Final = "/sys/fs/cgroup"
 VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})  # those that a JVM reads
 
+# This attribute of a kept root has the number of inodes that manor's own files and mount points take in the layer.
+FIRST_INODES: Final = "trusted.manor.first-inodes"
+
 _master_cgroups = functools.cache(cgroups.groups_of)
 
 
@@ -124,6 +127,9 @@ def assemble_rootfs(
                 root.mount_volume(volume, mount, instance)
         if instance.container.workdir != "/" and not reserved_mount_point(instance.container.workdir):
             os.close(root.open_directory(instance.container.workdir))
+    if kept_root is not None:
+        with contextlib.suppress(OSError):
+            os.setxattr(ROOT, FIRST_INODES, count_inodes(Path(ROOT)), os.XATTR_CREATE)
     _set_root_flags(instance)
     if instance.container.networks:
         prepared = replace(prepared, devices=_mount_own_devices(stage, prepared.devices, first_id))
@@ -134,6 +140,12 @@ def assemble_rootfs(
         shm,
         ("read-only", _cgroup_view(stage, cgroup, layout), CGROUP_VIEW, 0, 0),
     ]
+
+
+def count_inodes(root: Path) -> bytes:
+    """Return how many inodes an overlay's writable layer uses. To add or change a file there takes one more."""
+    usage = os.statvfs(root)
+    return str(usage.f_files - usage.f_ffree).encode()
 
 
 def enter_stage(stage: Path, instance: Instance) -> None:

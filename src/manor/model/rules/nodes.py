@@ -28,6 +28,7 @@ from manor.model.schedule import ENTRY_SUFFIX
 from manor.model.volumes.operation import Progress
 from manor.model.volumes.pin import ContinuousBackup, OffSiteBackup
 from manor.model.volumes.replication import StorageReport
+from manor.model.writable_layers import LayerUsage
 
 if TYPE_CHECKING:
     from manor.model.round_input import InputNode
@@ -77,6 +78,7 @@ class Node(msgspec.Struct, frozen=True):
     is_repository_local: bool = False
     data_observations: Mapping[str, DataObservation] | None = None  # by sandbox; None if it makes none
     voided_backups: Mapping[str, int] = {}  # see `BackupReport`
+    layers: Mapping[str, LayerUsage] = {}
 
     @property
     def can_attach(self) -> bool:
@@ -170,6 +172,7 @@ def resolve_nodes(
             reported_ts=report.at,
             storage=report.storage,
             commands=report.commands or {},
+            layers=report.layers,
         )
     return result
 

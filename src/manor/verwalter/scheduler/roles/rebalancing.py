@@ -48,6 +48,7 @@ class Rebalancer:
         is_valid = (
             _is_movable(role, move.daemon)
             and move.source in counts
+            and not _has_written(role, move.daemon, move.source)
             and sum(counts.values()) - int(has_started) == role.wanted[move.daemon]
             and all(_is_usable(self.nodes.get(host)) for host in (move.source, move.target))
         )
@@ -114,7 +115,7 @@ class Rebalancer:
     def _find(self, role: RoleRound, request: Request, targets: set[str]) -> Move | None:
         counts = role.placed(request.daemon, role.state.slot)
         found = find_move(request, role.state.slot, counts, self.nodes, self.room, targets)
-        if found is None or not _is_movable(role, request.daemon):
+        if found is None or not _is_movable(role, request.daemon) or _has_written(role, request.daemon, found[0]):
             return None
         source, target = found
         return Move(
@@ -148,6 +149,14 @@ def _is_movable(role: RoleRound, daemon: str) -> bool:
         return False
     writes_to_host = any(instance and instance.writes_to_host for instance in _reported(role, daemon, counts))
     return not writes_to_host and not pacing.keeps_clients_waiting(role, daemon)
+
+
+def _has_written(role: RoleRound, daemon: str, host: str) -> bool:
+    """Return whether a daemon has files outside volumes on a node. Only a drain or failover may delete them."""
+    slot = role.state.slot
+    names = role.instance_names(daemon, slot, host, role.placed(daemon, slot).get(host, 0))
+    layers = (role.nodes[host].layers.get(f"{role.sandbox}/{name}") for name in names)
+    return any(layer is not None and not layer.is_unwritten for layer in layers)
 
 
 def _all_serve(role: RoleRound, daemon: str, counts: Mapping[str, int], *, since: int = 0) -> bool:
