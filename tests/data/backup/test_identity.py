@@ -172,10 +172,17 @@ def test_a_backup_that_is_removed_or_without_its_repository_is_no_longer_reporte
         ("sftp:store@127.0.0.1:/backups", True),
         ("sftp://store@localhost:2222//backups", True),
         ("s3:http://127.0.0.2:9000/bucket", True),
+        ("sftp:store@alias.test:/backups", True),
         ("sftp:store@storage.example.com:/backups", False),
         ("s3:s3.example.com/bucket", False),
         ("s3:https://192.0.2.200/bucket", False),
     ],
 )
-def test_a_repository_at_the_nodes_own_address_is_not_off_site(tmp_path, location, is_local):
+def test_a_repository_at_the_nodes_own_address_is_not_off_site(tmp_path, monkeypatch, location, is_local):
+    look_up = socket.getaddrinfo
+
+    def without_dns(host, port, **options):
+        return look_up(host.replace("alias.test", "127.0.1.1"), port, flags=socket.AI_NUMERICHOST, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", without_dns)
     assert make_node(tmp_path).has_local_repository(Repository(location=location, key="k")) == is_local

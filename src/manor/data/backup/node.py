@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import socket
 import time
@@ -43,6 +44,7 @@ from manor.verwalter.backup_files import STATUS_FILE, read_backup_status
 from manor.verwalter.volume_files import find_current_local_volume, find_volume
 
 _STORAGE: Final = Path("/var/lib/verwalter")
+_LOOKUP_EVERY_S: Final = 600
 _NETWORK_FILE_SYSTEMS: Final = ("nfs", "cifs", "smb", "ceph", "fuse.", "9p", "virtiofs", "glusterfs", "lustre", "afs")
 
 
@@ -87,7 +89,7 @@ class Node:
         """Return whether the repository is on a disk or at an address of this node, and so may be lost with it."""
         location = (repository or self.config().repository).location
         if not location.startswith("/"):
-            return _is_own_address(host_of(location))
+            return _is_own_host(host_of(location), time.monotonic() // _LOOKUP_EVERY_S)
         above = [mount for mount in read_mounts() if Path(location).resolve().is_relative_to(mount.target)]
         mount = max(reversed(above), key=lambda mount: len(mount.target), default=None)
         return mount is None or not mount.fstype.startswith(_NETWORK_FILE_SYSTEMS)
@@ -190,14 +192,24 @@ class Node:
         return self.directory
 
 
-def _is_own_address(host: str) -> bool:
-    """Return whether a host is this machine. A name is not looked up, which could take long."""
+@functools.lru_cache(maxsize=8)
+def _is_own_host(host: str, _period: float) -> bool:
+    """Return whether a name or address leads to this machine. A lookup can be slow, so it is made once in a period."""
     if host in ("localhost", socket.gethostname()):
         return True
     try:
+        found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM) if host else []
+    except (OSError, UnicodeError):
+        return False
+    return any(_is_own_address(str(address[0])) for *_, address in found)
+
+
+def _is_own_address(host: str) -> bool:
+    try:
         family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, 9))  # only chooses the source address
+            # This sends nothing, and only chooses the source address.
+            probe.connect((host, 9))
             return ipaddress.ip_address(host).is_loopback or probe.getsockname()[0] == host
     except (OSError, ValueError):
         return False
