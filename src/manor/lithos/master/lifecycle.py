@@ -153,7 +153,8 @@ class MasterProcess:
         if places.records != self._places.records:
             cause = f"`runtime-dir` was {self._places.runtime}, which holds the records of running containers"
             raise Fatal(f"{cause}; stop lithos and start it, or change it back")
-        if _installation() is not None:  # otherwise manor-init has moved too
+        # Another release may have its manor-init elsewhere.
+        if _installation() == self._installation:
             find_programs()
 
     async def _reconfigure(self, master: Master) -> bool:
