@@ -41,14 +41,11 @@ def warned(text: str, dialect: Dialect) -> tuple[Box, list[str]]:
     return value, list(map(str, warnings))
 
 
-def test_a_key_given_twice_is_an_error_but_for_vagga_where_the_first_holds() -> None:
+def test_a_key_given_twice_is_an_error() -> None:
     text = "work-dir: a\nwork-dir: b\n"
     expected = "f.yaml:2:1: {}the key `work-dir` is given twice, first in line 1; "
     assert said(text, LITHOS) == expected.format("Validation Error: ") + "keep one of them"
-    assert said(text, CANTAL) == said(text, VERWALTER) == expected.format("") + "keep one of them"
-    value, warnings = warned(text, VAGGA)
-    assert value.work_dir == "a"
-    assert warnings == [expected.format("") + "the first one is used"]
+    assert said(text, VAGGA) == said(text, CANTAL) == said(text, VERWALTER) == expected.format("") + "keep one of them"
 
 
 @pytest.mark.parametrize("dialect", ALL)

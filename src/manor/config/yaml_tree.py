@@ -269,11 +269,8 @@ class _Composer:
         return []
 
     def _duplicate(self, key: Scalar, earlier: Scalar) -> None:
-        text = f"the key `{key.text}` is given twice, first in line {earlier.line}; "
-        if self._dialect.duplicate_is_error:
-            self._report.error(key.at, text + "keep one of them", code="YamlParse")
-        else:
-            self._report.warning(key.at, text + "the first one is used")
+        text = f"the key `{key.text}` is given twice, first in line {earlier.line}; keep one of them"
+        self._report.error(key.at, text, code="YamlParse")
 
     # `!*Unpack` and `!*Include…`
 
