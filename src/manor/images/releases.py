@@ -18,7 +18,7 @@ from manor.host.kernel.files import write_whole
 from manor.model.delivery_errors import BadUsage, NameTaken
 from manor.model.origin import Origin, origin_of, without_origin
 from manor.model.path_names import check_role_version
-from manor.model.project_section import without_project_section
+from manor.model.project_section import without_has_files, without_project_section
 
 METADATA_BYTES_MAX: Final = 16 * 1024 * 1024  # verwalter's limit for runtime files
 MOUNTS_KEY: Final = "volume_mounts"  # of a daemon or command; see `model/volumes/mounts.py`
@@ -52,7 +52,7 @@ def encode_release(document: Mapping[str, Any]) -> bytes:
 def equivalent_encodings(document: Mapping[str, Any]) -> Iterator[bytes]:
     """Yield a release's file, and then those without the parts that a stored release may lack."""
     yield encode_release(document)
-    for strip in (without_mounts, without_project_section):
+    for strip in (without_has_files, without_mounts, without_project_section):
         older = strip(document)
         if older != document:
             yield encode_release(older)

@@ -61,6 +61,16 @@ def read_project_section(value: object) -> ProjectSection | None:
         return None
 
 
+def without_has_files(release: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a release as 1.1.0 stores it, which does not record whether a read-only directory has files."""
+    section = read_project_section(release.get(PROJECT_KEY))
+    if section is None or not any(record.has_files for record in section.mounts):
+        return release
+    stored = release[PROJECT_KEY]
+    mounts = [{key: value for key, value in record.items() if key != "has_files"} for record in stored["mounts"]]
+    return {**release, PROJECT_KEY: {**stored, "mounts": mounts}}
+
+
 def without_project_section(release: Mapping[str, Any]) -> Mapping[str, Any]:
     if read_project_section(release.get(PROJECT_KEY)) is None:
         return release

@@ -1,5 +1,6 @@
 """Which image a service gets, and the keys whose effect differs from Docker's."""
 
+import copy
 import json
 
 import pytest
@@ -11,6 +12,7 @@ from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.pull_policy import refresh_period
 from manor.deploy.compose.service import Service
 from manor.deploy.deployment.plan.lacking_files import find_lacking_files
+from manor.images.releases import encode_release, equivalent_encodings
 from tests.deploy.compose.test_compiler import Compiled, directory  # noqa: F401 (fixtures)
 
 IMAGE = "registry.test/product:1"
@@ -158,3 +160,12 @@ def test_a_read_only_directory_must_not_lose_all_its_files(tmp_path, left, is_ha
     hazards = [hazard.message.partition(" and ")[0] for hazard in find_lacking_files(running, release(), ())]
     assert hazards == ["`dist` has files in the running release"] * is_hazard
     assert list(find_lacking_files(release(), release(), ())) == []
+
+
+def test_a_release_of_an_older_manor_with_a_read_only_directory_is_unchanged(tmp_path):
+    (tmp_path / "dist").mkdir()
+    (tmp_path / "dist/index.html").write_text("page")
+    document = Compiled(tmp_path, "services: {app: {image: app, volumes: ['./dist:/www:ro']}}").native.spec.document
+    stored = copy.deepcopy(dict(document))
+    del stored["project"]["mounts"][0]["has_files"]
+    assert encode_release(stored) in equivalent_encodings(document)
