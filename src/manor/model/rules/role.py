@@ -18,7 +18,7 @@ from manor.model.role_state import RoleState, Setup, Slot
 from manor.model.rules.compose_names import is_compose_service
 from manor.model.rules.nodes import COMPLETED, READY, Node
 from manor.model.rules.releases import declared_role, for_older_clients
-from manor.model.updates.waits import Wait
+from manor.model.rules.waits import Wait
 from manor.model.versions import Versions
 from manor.model.volumes.pin import VolumePin
 

@@ -10,7 +10,7 @@ from manor.model.reports import Instance
 from manor.model.role_state import Slot, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import binding_volumes
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 
 # An instance may have started before its database. More restarts than this are a crash loop.
 RESTARTS_MAX: Final = 2

@@ -9,12 +9,12 @@ from manor.model.reports import Instance
 from manor.model.role_state import AdvancingUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import RESTARTS_MAX, instance_reports
+from manor.model.rules.waits import Wait
 from manor.model.updates.deadlines import NOTICE_MS, deadline, is_awaited, max_wait_ms, start_limit_ms, up_timeout_ms
 from manor.model.updates.early_exits import find_early_exits, note_excused_starts
 from manor.model.updates.failing_checks import find_failing_checks, note_unready
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.health_query import track_previous_owner, why_unhealthy
-from manor.model.updates.waits import Wait
 from manor.model.updates.wrong_ports import find_wrong_ports
 
 

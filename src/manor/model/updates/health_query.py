@@ -18,7 +18,7 @@ from manor.model.responses import Phase
 from manor.model.role_state import Update
 from manor.model.rules.role import RoleRound, other_slot
 from manor.model.rules.starts import instance_reports
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'

@@ -17,7 +17,7 @@ from manor.deploy.client.conditions.settling import Attempts, CutoverWait
 from manor.deploy.client.timeouts import REPORTED_WITHIN_S, ROLLED_BACK_WITHIN_S
 from manor.model.names import name_nodes
 from manor.model.responses import InstanceInfo, Kind, Phase, Problem, RoleInfo, WaitInfo
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 from manor.model.updates.ways_out import describe_ways_out, find_failed_return
 
 # A first release fails after this long without progress, unless `up-timeout` is longer.

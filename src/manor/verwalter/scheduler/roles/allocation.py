@@ -19,7 +19,7 @@ from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.starts import has_waited_for_start
 from manor.model.rules.volume_groups import local_hosts
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import completion, volumes
 from manor.verwalter.scheduler.roles.autoscaling import next_step_at, scale
 from manor.verwalter.scheduler.roles.database_stores import home_node

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from manor.model.rules.role import RoleRound
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.update_steps import EVERYTHING, find_partner_migrations, is_up

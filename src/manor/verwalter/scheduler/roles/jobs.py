@@ -25,8 +25,8 @@ from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 from manor.model.rules.shipped_volumes import node_of_writers, unwritten_volumes
 from manor.model.rules.volume_groups import local_hosts
+from manor.model.rules.waits import Wait, WaitKind
 from manor.model.schedule_parts import ScheduledJob
-from manor.model.updates.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 

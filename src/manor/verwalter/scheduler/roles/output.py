@@ -29,6 +29,7 @@ from manor.model.rules.nodes import Node
 from manor.model.rules.port_evidence import expected_ports, returning_ports
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import pinned_hosts
+from manor.model.rules.waits import Wait, WaitKind
 from manor.model.schedule import found_at
 from manor.model.schedule_parts import (
     BackupCommand,
@@ -42,7 +43,6 @@ from manor.model.schedule_parts import (
 from manor.model.updates.early_exits import awaits_availability
 from manor.model.updates.health_query import health_query
 from manor.model.updates.states import is_replaceable
-from manor.model.updates.waits import Wait, WaitKind
 from manor.model.updates.wrong_ports import find_wrong_ports
 from manor.model.volume_wait import VolumeWait
 from manor.model.volumes.stores import Succession

@@ -10,7 +10,7 @@ from typing import Final
 from manor.model.responses import Phase
 from manor.model.rules.pacing import stops_first
 from manor.model.rules.role import RoleRound
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 
 PREPARED_WITHIN: Final = 0.5  # of `up-timeout`; then the start does the rest
 

@@ -1,6 +1,6 @@
 """Advance an update by one round: judge its new instances, take the steps that are due, and end it.
 
-`up-timeout` counts from the last progress, during the waits that `model/updates/waits.py` names. A rollback has no time
+`up-timeout` counts from the last progress, during the waits that `model/rules/waits.py` names. A rollback has no time
 limit, because there is nothing else to return to.
 """
 
@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from manor.model.responses import Phase
 from manor.model.role_state import AdvancingUpdate, ForwardUpdate, MigrationUpdate, RevertingUpdate, Update
 from manor.model.rules.role import RoleRound
+from manor.model.rules.waits import Clock, Wait, WaitKind
 from manor.model.updates.deadlines import up_timeout_ms
 from manor.model.updates.detectors import find_faults, find_stall, find_starts, note_evidence
 from manor.model.updates.faults import Fault, FaultKind
 from manor.model.updates.health_query import find_health_wait
 from manor.model.updates.states import UpdateState, clear_fault, kept_because, state_of
-from manor.model.updates.waits import Clock, Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.auto_update import will_join
 from manor.verwalter.scheduler.roles.data_checks import is_taking_baseline

@@ -31,9 +31,9 @@ from manor.model.rules.one_writer import note_databases
 from manor.model.rules.releases import declaring_versions, preload_role_readers, takeover_problem
 from manor.model.rules.role import RoleRound
 from manor.model.rules.starts import find_stabilization
+from manor.model.rules.waits import Wait, WaitKind
 from manor.model.rules.workers import note_listening
 from manor.model.schedule import found_at
-from manor.model.updates.waits import Wait, WaitKind
 from manor.model.updates.wrong_ports import note_listeners
 from manor.model.versions import read_releases
 from manor.model.volumes.coordinator import Coordinator

@@ -22,7 +22,7 @@ from manor.model.rules.one_writer import find_exiting_worker
 from manor.model.rules.pacing import Order, batch_size, starts_ahead, update_order
 from manor.model.rules.role import RoleRound
 from manor.model.rules.volume_groups import pinned_hosts
-from manor.model.updates.waits import Wait, WaitKind
+from manor.model.rules.waits import Wait, WaitKind
 from manor.verwalter.scheduler.roles import jobs
 from manor.verwalter.scheduler.roles.assets import find_nodes_without_assets
 from manor.verwalter.scheduler.roles.auto_update import will_join
