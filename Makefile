@@ -165,7 +165,7 @@ lint: web
 	$(CC) -Os -Wall -Wextra -Werror -c -o /dev/null src/manor/host/container/init.c
 	.venv/bin/mypy
 	.venv/bin/mypy --platform darwin --follow-imports silent --no-warn-unused-ignores --cache-dir .mypy_cache/darwin \
-		--exclude '/(compose/local|builder|demo)/' $(CLIENT:%=src/manor/%)
+		--exclude '/(compose/local|node_builds|demo)/' $(CLIENT:%=src/manor/%)
 	.venv/bin/lint-imports
 	@scripts/node npm run --silent check --prefix web
 

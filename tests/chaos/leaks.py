@@ -10,7 +10,7 @@ from collections import Counter
 from pathlib import Path
 
 from manor.host.kernel import cgroups, mounts
-from manor.images import receiver
+from manor.image_delivery import receiver
 from tests.chaos.nodes import DAEMONS
 from tests.chaos.observer import read_instances
 

@@ -20,7 +20,7 @@ from manor.deploy.provision.ci_logins import CiLogin
 from manor.deploy.provision.record import parse_tokens
 from manor.deploy.provision.sandboxes import widen
 from manor.host.lithos_files.default_sandbox import DefaultSandbox
-from manor.images import build_protocol
+from manor.image_delivery import build_protocol
 from manor.lithos.process_config import DEFAULT_SANDBOX_TEXT
 from manor.model.protocol import PROTOCOL
 from manor.model.reports import CONTAINER_FORMAT

@@ -11,7 +11,7 @@ from manor.cli.services import run_containers
 from manor.deploy.client.snapshot import ClusterView
 from manor.deploy.deployment.plan.steps import Plan
 from manor.deploy.provision.clusters import Host
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from tests.deploy.deployment.scheduled_cluster import ScheduledCluster
 from tests.verwalter.scheduler.simulated_cluster import answer_to, edit_input
 

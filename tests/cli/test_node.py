@@ -20,7 +20,7 @@ from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.forgetting import view_of
 from manor.http.client import Refused
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.responses import Leader, NodeInfo, NodeMode, Status
 from manor.model.schedule_parts import Schedule
 from manor.model.volumes.operation import Operation, Step

@@ -9,7 +9,7 @@ from manor import cli
 from manor.deploy.compose import encryption
 from manor.deploy.deployment.assemble import compose_project
 from manor.deploy.deployment.assemble.layer_keys import _digest_own_files
-from manor.images.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
 from manor.model.release import ReleaseSpec
 from manor.model.rules.releases import declared_role
 from manor.model.rules.role import daemon_setup

@@ -21,7 +21,7 @@ from manor.deploy.deployment.assemble import compose_project, image_volumes, nat
 from manor.deploy.deployment.execute import upload
 from manor.deploy.provision.clusters import Cluster, ClusterFile
 from manor.http.client import Refused
-from manor.images.releases import Releases, check_metadata
+from manor.image_delivery.releases import Releases, check_metadata
 from manor.model.delivery_errors import NameTaken
 from manor.model.protocol import PROTOCOL
 from manor.vagga.image_store.location import find_store

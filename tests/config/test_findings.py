@@ -8,7 +8,7 @@ import pytest
 from manor.cantal.agent_config import read_directory
 from manor.config.errors import ManorError
 from manor.config.findings import Finding, Severity, print_findings, report_findings, warn
-from manor.images.progress import JsonDisplay
+from manor.image_delivery.progress import JsonDisplay
 
 REPORT = [
     Finding(Severity.PASSED, "6.1", "kernel"),

@@ -11,7 +11,7 @@ from manor.config.program_errors import first_errors, last_errors
 from manor.data.backup.loader import first_error
 from manor.deploy.provision.remote import THIS_MACHINE, Remote, RemoteFailed
 from manor.host.shell import shell_script
-from manor.images import rsync
+from manor.image_delivery import rsync
 from manor.vagga.errors import PreparationError
 from manor.vagga.inputs.downloads import run_host
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from manor.images.build_protocol import ENABLED_FILE
+from manor.image_delivery.build_protocol import ENABLED_FILE
 from tests.cli.demo.machines import machines
 from tests.deploy.compose.stand_in_images import files_layer
 from tests.docs import ci_jobs

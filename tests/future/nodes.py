@@ -9,7 +9,7 @@ from unittest import mock
 from manor.cli.demo import base_image
 from manor.deploy.provision.packages import CEPH_CLIENT_PACKAGES, CEPH_DAEMON_PACKAGES, INGRESS_PACKAGES
 from manor.host.kernel.files import remove_tree
-from manor.images import build_protocol
+from manor.image_delivery import build_protocol
 from tests.data.storage.nodes import add_stand_ins
 
 _CACHE = Path("/var/cache/manor-tests/future/nodes")

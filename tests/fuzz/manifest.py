@@ -5,7 +5,7 @@ import re
 
 from hypothesis import strategies as st
 
-from manor.images.manifest import Manifest, parse
+from manor.image_delivery.manifest import Manifest, parse
 from manor.model.delivery_errors import ImageMalformed
 from manor.model.path_names import unescape_path
 from tests.fuzz.mutations import INDEX, SPLICES, splice

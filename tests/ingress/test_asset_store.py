@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from manor.config.errors import ManorError
-from manor.images.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
 from manor.ingress.asset_store import AssetStore, StoredAsset, find_stores, list_assets
 from manor.model.ingress import assets
 from manor.model.ingress.assets import AssetSource, parse_assets, route_directory

@@ -4,7 +4,7 @@ import contextlib
 import subprocess
 
 from manor.deploy.provision.packages import INGRESS_PACKAGES
-from manor.images import build_protocol
+from manor.image_delivery import build_protocol
 from tests.deploy.packaging import rust_tools
 from tests.docs.test_getting_started import Computer, write_images
 from tests.machines.image import Variant

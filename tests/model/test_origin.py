@@ -4,7 +4,7 @@ import msgspec
 import pytest
 
 from manor.deploy.client.push import encode_release
-from manor.images.releases import Releases
+from manor.image_delivery.releases import Releases
 from manor.model.delivery_errors import NameTaken
 from manor.model.origin import Origin
 

@@ -14,7 +14,7 @@ import threading
 from manor.deploy.packaging.deb import build_package
 from manor.deploy.provision.packages import INGRESS_PACKAGES, download_packages, fetch_dependencies
 from manor.host.kernel import namespaces
-from manor.images.build_protocol import PACKAGES
+from manor.image_delivery.build_protocol import PACKAGES
 from tests.ports import free_port
 from tests.waiting import NODE_ERRORS, wait_until
 

@@ -9,7 +9,7 @@ from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.deployment.assemble.architectures import choose_architecture, project_architecture, record_if_rebuilt
 from manor.deploy.deployment.assemble.node_build import NodeBuild, choose_node
 from manor.deploy.deployment.release import DeployFailed
-from manor.images.build_protocol import VERSION, BuildHost
+from manor.image_delivery.build_protocol import VERSION, BuildHost
 from manor.model.release import ReleaseSpec
 from manor.model.responses import NodeInfo, NodeReport, RoleInfo
 from tests.deploy.client.responses import decode, decoding_method, release_base

@@ -37,7 +37,7 @@ _SMOKE = (
     "tests/system/test_upgrade_compose.py",
     "tests/system/test_demo.py",
 )
-_CONTAINERS = ("tests/deploy/builder", "tests/host/container", "tests/lithos", "tests/vagga")
+_CONTAINERS = ("tests/deploy/node_builds", "tests/host/container", "tests/lithos", "tests/vagga")
 STAGES = (
     Stage("test", Schedule.CI, "fast"),
     Stage("test-containers", Schedule.CI, "containers", _CONTAINERS),

@@ -125,7 +125,7 @@ def test_a_change_selects_the_tests_that_cover_it(checkout):
     assert covering("tests/system/test_nodes.py") == {"tests/system/test_nodes.py"}
     assert "tests/system/test_nodes.py" in covering("docs/servers/nodes.md")
     assert "tests/system/test_nodes.py" not in covering("docs/concepts.md")
-    assert "tests/images/test_restarts.py" not in covering("docs/concepts.md")
+    assert "tests/image_delivery/test_restarts.py" not in covering("docs/concepts.md")
     assert covering() == set()
     assert coverage.unlisted_paths({"notes.txt", "docs/concepts.md", "web/index.html"}) == ["notes.txt"]
 

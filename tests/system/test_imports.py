@@ -17,7 +17,7 @@ UNNEEDED = {
     "manor.vagga.image_store.store manor.deploy.deployment.plan.planner "
     "manor.deploy.deployment.execute.plan_steps manor.deploy.deployment.assemble.native_project "
     "manor.deploy.client.conditions.services "
-    "concurrent.futures manor.deploy.compose.traefik.routers manor.images.manifest manor.model.rules.role "
+    "concurrent.futures manor.deploy.compose.traefik.routers manor.image_delivery.manifest manor.model.rules.role "
     "manor.lithos.process_config manor.model.health.problems manor.deploy.provision.record "
     "difflib zoneinfo croniter aiohttp jinja2",
     "manor.deploy.deployment.assemble.compose_project": "manor.host.databases.engines",

@@ -9,12 +9,12 @@ import msgspec
 import pytest
 
 from manor.host.kernel.rooted_paths import read_inside
-from manor.images.batches import read_batch
-from manor.images.layers import locate
-from manor.images.manifest import build
-from manor.images.receiver import Place, Receiver
-from manor.images.source import find_source, shared_layers
-from manor.images.upload import BegunDelivery, object_opener, wanted_ranges
+from manor.image_delivery.batches import read_batch
+from manor.image_delivery.layers import locate
+from manor.image_delivery.manifest import build
+from manor.image_delivery.receiver import Place, Receiver
+from manor.image_delivery.source import find_source, shared_layers
+from manor.image_delivery.upload import BegunDelivery, object_opener, wanted_ranges
 from manor.verwalter.render.node_report import images_of
 from tests.lithos.conftest import guest, machine  # noqa: F401 (fixtures)
 from tests.lithos.instance.test_own_ids import config

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from manor.deploy.deployment.assemble import build_images
-from manor.images.progress import QuietDisplay
+from manor.image_delivery.progress import QuietDisplay
 from manor.vagga import build_stamp, standby
 from tests.vagga.dockerfiles.project import serve, write_project
 

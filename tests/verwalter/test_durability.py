@@ -12,7 +12,7 @@ from manor.deploy.deployment.plan.release_diff import differs
 from manor.host.kernel import mounts
 from manor.http.client import Client, Refused
 from manor.http.trust.keys import generate_key
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.actions import ActionResult, Remove
 from manor.model.delivery_errors import NameTaken
 from manor.model.responses import RoleInfo

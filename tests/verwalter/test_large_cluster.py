@@ -21,7 +21,7 @@ from manor.http.formats import Format
 from manor.http.message import Request
 from manor.http.trust.keys import generate_key
 from manor.http.trust.requests import sign_as_this_machine
-from manor.images.releases import Releases
+from manor.image_delivery.releases import Releases
 from manor.model.limits import NODES_MAX
 from manor.model.reports import NodeReport
 from manor.model.schedule import decode

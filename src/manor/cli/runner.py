@@ -30,7 +30,7 @@ if TYPE_CHECKING:  # commands that need no cluster start without these imports
     from manor.deploy.client.connection import Connection
     from manor.deploy.provision.clusters import Cluster
     from manor.http.client import Client
-    from manor.images.progress import Display
+    from manor.image_delivery.progress import Display
 
 FAILED: Final = 1
 USAGE: Final = 2
@@ -96,7 +96,7 @@ class Context:
     @cached_property
     def display(self) -> Display:
         """Progress output: live rows on a terminal, lines in a pipe, or JSON with `--json`."""
-        from manor.images.progress import open_display
+        from manor.image_delivery.progress import open_display
 
         display = open_display(as_json=self.options.json, reword=self.reword)
         return self._cleanup.enter_context(contextlib.closing(display))

@@ -24,7 +24,7 @@ from manor.config.errors import ManorError
 from manor.host.kernel.clock import settled_time
 from manor.host.kernel.file_systems import sync_file_system
 from manor.host.kernel.files import UNFINISHED, remove_tree, write_whole
-from manor.images.layers import list_files, missing_layers
+from manor.image_delivery.layers import list_files, missing_layers
 from manor.model.ingress import assets
 from manor.model.ingress.assets import AssetSource
 from manor.model.path_names import check_image_name

@@ -6,33 +6,25 @@ but forwards the path as it was sent. Where that could lead past a protected rou
 
 from __future__ import annotations
 
-import hashlib
-import ipaddress
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
 from manor.ingress import asset_locations as assets
-from manor.ingress.nginx_syntax import GZIP, jump_if, quoted
+from manor.ingress.nginx_syntax import GZIP, jump_if, location_file_name, quoted
 from manor.ingress.plan import IngressPlan
 from manor.ingress.request_files import RequestFiles
+from manor.ingress.route_access import REFUSE_PLAIN_HTTP, access_directives, htpasswd
 from manor.ingress.upstreams import RETRY_WITHIN_S, Upstreams
 from manor.model.ingress.assets import asset_host, route_directory
 from manor.model.ingress.route_options import RouteOptions
 from manor.model.ingress.routes import Route
 from manor.model.ingress.unavailable_page import UNAVAILABLE_PAGE
 
-FILE_PREFIX: Final = "location-"
-
 _DOT_SEGMENT: Final = r"^[^?]*(?:[/\x5c]|%2f|%5c)(?:\.|%2e){1,2}(?:[/\x5c;?#]|%2f|%5c|%3b|$)"
 _SEPARATOR: Final = r"(?:[/\x5c]|;[^/\x5c]*+)++"  # what some server takes for one `/`
 _SEGMENT_END: Final = r"(?:[/\x5c;\x00-\x20\x85\xa0]|$)"
-# This is not logged, since a release must not be rolled back for the errors of its new password.
-_REFUSE_PLAIN_HTTP: Final = (
-    "if ($known_scheme = http) { access_log off; add_header Retry-After 60 always; "
-    'return 503 "This page has a password, so it needs HTTPS. Its certificate has not been issued yet.\\n"; }'
-)
 _SHOW_PAGE: Final = (
     "types { } default_type text/html; charset utf-8; "
     "add_header Retry-After 60 always; add_header Cache-Control no-store always;"
@@ -51,7 +43,7 @@ def location_files(plan: IngressPlan) -> dict[str, str]:
     """Return the password files and maintenance pages that the locations refer to, by name."""
     users = (route.options.basic_auth for route in plan.routes if route.options)
     pages = (maintenance.page or UNAVAILABLE_PAGE for maintenance in plan.maintenance.values())
-    return {_file_name(text): text for text in (*map(_htpasswd, filter(None, users)), *pages)}
+    return {location_file_name(text): text for text in (*map(htpasswd, filter(None, users)), *pages)}
 
 
 def domain_locations(
@@ -71,17 +63,17 @@ def domain_locations(
         maintenance = plan.maintenance.get(route.role)
         is_in_maintenance = maintenance is not None and maintenance.covers(route.service.partition("/")[2])
         if maintenance and is_in_maintenance and options.redirect is None:
-            page = _file_name(maintenance.page or UNAVAILABLE_PAGE)
+            page = location_file_name(maintenance.page or UNAVAILABLE_PAGE)
             blocks.append(f"location = /.manor-maintenance/{index} {{ internal; {log} {_SHOW_PAGE} alias {page}; }}")
             # Unlike `return`, `try_files` runs after the access checks.
             destination = f"{log} error_page 503 /.manor-maintenance/{index}; root none; try_files /none =503;"
         errors = f"error_page 502 = @refused{index}; error_page 504 = @silent{index};"
         limits = _limits(options, is_tls=route.scheme == "https")
-        shared = " ".join([*_access(options), *limits, *_response_headers(options)])
+        shared = " ".join([*access_directives(options), *limits, *_response_headers(options)])
         proxied = " ".join([shared, GZIP if options.compress else "", errors])
         checks = list(_path_checks(options, is_guarded=is_guarded))
         if options.basic_auth and (route.domain in plan.awaited_certificates or route.domain in plan.certificates):
-            checks.append(_REFUSE_PLAIN_HTTP)
+            checks.append(REFUSE_PLAIN_HTTP)
         if files and options.redirect is None and not is_in_maintenance:
             checks.append("recursive_error_pages on;")
             if route.service in plan.asset_paths:
@@ -158,23 +150,6 @@ def _path_checks(options: RouteOptions, *, is_guarded: bool) -> Iterator[str]:
     if options.strip_path:
         pattern = f"^{re.escape(options.path.rstrip('/'))}(?:/|(?=[?])|$)(?<stripped_uri>.*)"
         yield f"if ($request_uri !~ {quoted(pattern)}) {{ return 404; }}"
-
-
-def _access(options: RouteOptions) -> Iterator[str]:
-    if options.allow is not None:
-        yield from (f"allow {ipaddress.ip_network(text, strict=False)};" for text in options.allow)
-        yield "deny all;"
-    if options.basic_auth is not None:
-        yield f"auth_basic Restricted; auth_basic_user_file {_file_name(_htpasswd(options.basic_auth))};"
-
-
-def _htpasswd(users: Mapping[str, str]) -> str:
-    return "".join(f"{user}:{hashed}\n" for user, hashed in sorted(users.items()))
-
-
-def _file_name(text: str) -> str:
-    """Name a file by its content, so that a new password or page changes the configuration."""
-    return FILE_PREFIX + hashlib.sha256(text.encode()).hexdigest()
 
 
 def _limits(options: RouteOptions, *, is_tls: bool) -> Iterator[str]:

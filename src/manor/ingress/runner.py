@@ -39,7 +39,7 @@ from manor.host.kernel.sd_notify import notify
 from manor.host.lithos_files.ingress_ports import INGRESS_PORTS_FILE, IngressPort
 from manor.ingress.access_log import AccessLog
 from manor.ingress.isolation import rejected_roles, without_roles
-from manor.ingress.locations import FILE_PREFIX, location_files
+from manor.ingress.locations import location_files
 from manor.ingress.metrics import FailureCounter, count_requests
 from manor.ingress.nginx import (
     PLACEHOLDER,
@@ -51,6 +51,7 @@ from manor.ingress.nginx import (
     public_ports,
     render,
 )
+from manor.ingress.nginx_syntax import FILE_PREFIX
 from manor.ingress.plan import IngressPlan
 from manor.ingress.probes import Prober
 from manor.ingress.request_files import RequestFiles

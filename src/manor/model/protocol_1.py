@@ -4,8 +4,9 @@ A leader or a command of 1.1.0 knows no protocol number. It reads a node's abili
 node without them for one of the first release. They never change.
 
 A command of 1.1.0 also reads constants in responses, and nothing else does: `filtered` of `OutputPage`, `packs` and
-`batches` in `images/receiver.py`, the route `/v1/delivery/formats`, `is_continuous` in `data/backup/protocol.py`,
-`can_announce` in `cantal/alerts_api.py`, and the two `knows_` fields in `deploy/provision/on_node.py`.
+`batches` in `image_delivery/receiver.py`, the route `/v1/delivery/formats`, `is_continuous` in
+`data/backup/protocol.py`, `can_announce` in `cantal/alerts_api.py`, and the two `knows_` fields in
+`deploy/provision/on_node.py`. It may also send the actions `pin_volume` and `pin_volume_for_dump`.
 
 The package restarts a lithos of 1.1.0 or earlier instead of reloading it; see `packaging/control/preinst`.
 """

@@ -25,7 +25,7 @@ SHARED_MODULES: Final = (
     "manor.config.loader",
     "manor.config.program_errors",
     "manor.host.container.plan",
-    "manor.images.layers",
+    "manor.image_delivery.layers",
     "manor.host.kernel.id_map",
     "manor.vagga.builder_choice",
     "manor.vagga.image_store.file_index",

@@ -14,7 +14,7 @@ from manor.cli.demo.main import CACHE
 from manor.deploy.provision.packages import find_packages, install, install_ingress
 from manor.deploy.provision.remote import Remote
 from manor.host.kernel.files import locked_directory, remove_tree
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from tests.cli.demo.machines import machines
 from tests.cli.demo.servers import make_different
 

@@ -13,7 +13,7 @@ from manor.data.volume_operations.access import VolumeAccess
 from manor.data.volume_operations.load import activate
 from manor.data.volume_operations.submission import Operations
 from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.responses import Leader, Status
 from manor.model.views.volumes import Inventory
 from manor.model.volumes.pin import VolumePin

@@ -31,7 +31,7 @@ from manor.deploy.provision.remote import Remote
 from manor.host.volumes.fence import read_fences, write_fence
 from manor.host.volumes.inspection import InspectedCopy, Inspection
 from manor.host.volumes.presence import Label, OwnVolumes, write_label
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.actions import ActionResult
 from manor.model.protocol import PROTOCOL
 from manor.model.views.volumes import VolumeInfo

@@ -23,7 +23,7 @@ from manor.data.volume_operations.submission import Operations
 from manor.deploy.provision.clusters import Host
 from manor.host.volumes.abandoned_locks import read_abandoned_locks
 from manor.host.volumes.disk.volume import Volume
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.actions import ActionResult
 from manor.model.responses import Leader, Status
 from manor.model.schedule_parts import Schedule

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import manor
 
-PACKAGES = ("cli", "deploy/client", "deploy/deployment", "deploy/provision", "data/volume_operations", "images")
+PACKAGES = ("cli", "deploy/client", "deploy/deployment", "deploy/provision", "data/volume_operations", "image_delivery")
 OTHER_PROGRAMS = {"demo", "verwalter_ctl"}
 SLEEPS = re.compile(r"\bsleep\(|import .*\bsleep\b")
 

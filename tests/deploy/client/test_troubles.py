@@ -310,7 +310,7 @@ WITHOUT_A_ROW = {
     "send one action and wait for nothing; see test_proceed.py": "proceed",
     "work over SSH without a leader; tests/deploy/provision has their troubles": "setup, login, token, ci, key, alerts,"
     " backup enable, backup disable",
-    "need Ceph, or nodes that receive images; tests/data/storage and tests/images have their troubles": "storage, push",
+    "need Ceph, or nodes that receive images; their packages' tests have their troubles": "storage, push",
 }
 
 

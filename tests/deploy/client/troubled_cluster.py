@@ -20,7 +20,7 @@ from manor.deploy.provision.calls import Call
 from manor.deploy.provision.clusters import Cluster, ClusterFile, Host
 from manor.deploy.provision.remote import Remote, RemoteFailed, RootRefused
 from manor.http.pipelining import STOP_ON_FAILURE
-from manor.images.releases import Releases, encode_release
+from manor.image_delivery.releases import Releases, encode_release
 from manor.model.delivery_errors import NameTaken
 from manor.model.health import snapshot as health
 from manor.model.health.problems import find_problems

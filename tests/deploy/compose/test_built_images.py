@@ -27,7 +27,7 @@ from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.plan.lacking_files import find_lacking_files
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.routes import routes_of
-from manor.images.progress import QuietDisplay
+from manor.image_delivery.progress import QuietDisplay
 from manor.model.release import ReleaseSpec
 from tests.deploy.compose.test_compiler import Compiled
 from tests.deploy.compose.unbuilt_release import finished

@@ -13,7 +13,7 @@ from manor.deploy.deployment.queries import fetch_role
 from manor.deploy.deployment.release import DeployFailed
 from manor.host.lithos_files.default_sandbox import DefaultSandbox
 from manor.http.client import Refused
-from manor.images.releases import Releases, encode_release, read_release, without_mounts
+from manor.image_delivery.releases import Releases, encode_release, read_release, without_mounts
 from manor.model.delivery_errors import NameTaken
 from manor.model.release import ImageSource, ReleaseSpec
 from manor.model.responses import RoleInfo

@@ -12,7 +12,7 @@ from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.pull_policy import refresh_period
 from manor.deploy.compose.service import Service
 from manor.deploy.deployment.plan.lacking_files import find_lacking_files
-from manor.images.releases import encode_release, equivalent_encodings
+from manor.image_delivery.releases import encode_release, equivalent_encodings
 from tests.deploy.compose.test_compiler import Compiled, directory  # noqa: F401 (fixtures)
 
 IMAGE = "registry.test/product:1"

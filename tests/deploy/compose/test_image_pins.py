@@ -20,8 +20,8 @@ from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.host.lithos_files.default_sandbox import DefaultSandbox
-from manor.images.progress import QuietDisplay
-from manor.images.source import shared_layers
+from manor.image_delivery.progress import QuietDisplay
+from manor.image_delivery.source import shared_layers
 from manor.model.responses import RoleInfo
 from manor.vagga.image_store.location import find_store
 from tests.deploy.deployment.test_safeguard import Cluster

@@ -3,7 +3,7 @@
 import pytest
 
 from manor.config.errors import ConfigError
-from manor.images.releases import check_metadata
+from manor.image_delivery.releases import check_metadata
 from tests.deploy.compose.test_compiler import Compiled
 
 SERVICES = "services: {web: {image: 'web:1', deploy: {replicas: 4}, x-manor: {before-deploy: migrate}}}\n"

@@ -7,7 +7,7 @@ import msgspec
 from manor.deploy.client.snapshot import ClusterView
 from manor.host.lithos_files.default_sandbox import DefaultSandbox
 from manor.http.client import Refused
-from manor.images.releases import Releases, encode_release
+from manor.image_delivery.releases import Releases, encode_release
 from manor.model.delivery_errors import NameTaken
 from manor.model.responses import NodeInfo, NodeOffer
 from manor.model.schedule_parts import Schedule

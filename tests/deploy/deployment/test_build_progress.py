@@ -11,8 +11,8 @@ from manor.deploy.deployment.assemble.build_progress import BuildProgress
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.upload_progress import describe_image, upload_display
-from manor.images.layers import LAYER_FILE, LayerFile
-from manor.images.progress import LinesDisplay, QuietDisplay, TerminalDisplay
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.progress import LinesDisplay, QuietDisplay, TerminalDisplay
 from manor.model.release import ReleaseSpec
 
 

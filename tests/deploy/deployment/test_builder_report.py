@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from manor.deploy.deployment.assemble.build_images import build_containers
-from manor.images.progress import QuietDisplay
+from manor.image_delivery.progress import QuietDisplay
 
 pytestmark = [pytest.mark.system, pytest.mark.slow]
 

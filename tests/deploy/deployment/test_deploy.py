@@ -34,7 +34,7 @@ from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.deploy.provision.clusters import Cluster, ClusterFile
 from manor.http.client import Client, Refused
-from manor.images.progress import JsonDisplay, LinesDisplay
+from manor.image_delivery.progress import JsonDisplay, LinesDisplay
 from manor.model.output_page import OutputPage
 from manor.model.release import ReleaseSpec
 from manor.model.responses import Problem, Problems, RoleInfo, Status

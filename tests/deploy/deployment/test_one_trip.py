@@ -16,11 +16,11 @@ from manor.deploy.provision import clusters
 from manor.http.client import Call, Client
 from manor.http.pipelining import STOP_ON_FAILURE
 from manor.http.trust.keys import generate_key
-from manor.images.manifest import build
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.manifest import build
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.overtaking import Checked
 from tests.deploy.compose.unbuilt_release import release_with
-from tests.images.test_restarts import settle
+from tests.image_delivery.test_restarts import settle
 from tests.verwalter.cluster import Cluster, with_sandbox
 from tests.waiting import wait_until
 

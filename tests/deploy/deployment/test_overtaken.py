@@ -9,7 +9,7 @@ from manor.deploy.deployment import deploy
 from manor.deploy.deployment.assemble import provenance
 from manor.deploy.deployment.assemble.checkout import Checkout
 from manor.deploy.deployment.execute import upload
-from manor.images.releases import encode_release
+from manor.image_delivery.releases import encode_release
 from manor.model.actions import RecordUnchanged
 from manor.model.origin import Origin, origin_of
 from manor.verwalter.scheduler.roles.operator_actions import HANDLERS

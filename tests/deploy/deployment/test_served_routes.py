@@ -16,7 +16,7 @@ from manor.deploy.deployment.plan.goal import Goal
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.http.agent_clock import cluster_time
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.ingress.routes import declared_routes
 from manor.model.ingress.status import certificates_digest, options_digest, page_checksum, routes_digest
 from manor.model.responses import Leader, Status

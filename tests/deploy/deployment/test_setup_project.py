@@ -9,7 +9,7 @@ from manor.deploy.client.snapshot import ClusterView
 from manor.deploy.deployment.assemble.compilation import load_compose
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.model.responses import RoleInfo
 from tests.compatibility.test_stored_releases import COMPOSE_FILES, recorded, write_files
 from tests.compatibility.test_stored_releases import node as node

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from manor.deploy.client.connection import Connection
-from manor.deploy.deployment.execute import verdicts
+from manor.deploy.deployment.execute import verdict_wait
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.http.client import NoConnection
@@ -40,9 +40,9 @@ def report(virtual_clock):
 
         session = Session(Connection(SimpleNamespace(get=get)), SimpleNamespace(say=said.append))
         if wait:
-            verdicts.await_verdicts(session, {"shop": "v2"}, watch_s or {})
+            verdict_wait.await_verdicts(session, {"shop": "v2"}, watch_s or {})
         else:
-            verdicts.check_verdicts(session, {"shop": "v2"})
+            verdict_wait.check_verdicts(session, {"shop": "v2"})
         return said
 
     return run

@@ -9,7 +9,7 @@ from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.node_state import NodeState
 from manor.deploy.provision.record import Settings, live_tokens, with_member, with_tokens, without_member
 from manor.deploy.provision.setup import _Setup
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from tests.deploy.provision.simulated_nodes import Computer, Machines, new_token
 
 

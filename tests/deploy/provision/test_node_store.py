@@ -30,7 +30,7 @@ from manor.deploy.provision.sync import catch_up
 from manor.http.client import Client
 from manor.http.trust.keys import REMOVED_FILE, generate_key
 from manor.http.trust.tokens import Tokens, make_token
-from manor.images.build_protocol import ENABLED_FILE
+from manor.image_delivery.build_protocol import ENABLED_FILE
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY, DEFAULT_SANDBOX_TEXT
 from manor.model.ingress.proxies import PROXIES_FILE, TrustedProxies, parse_proxies
 

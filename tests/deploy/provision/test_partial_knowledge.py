@@ -19,7 +19,7 @@ from manor.http.client import Client
 from manor.http.ssh import MARKER
 from manor.http.trust.keys import generate_key
 from manor.http.trust.tokens import make_token
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from tests.deploy.client.responses import decoding_method
 from tests.deploy.provision.simulated_nodes import Computer, Machines

@@ -27,7 +27,7 @@ from manor.deploy.provision.remote import RemoteFailed
 from manor.deploy.provision.setup import next_step
 from manor.deploy.provision.ssh_nodes import SshNodes
 from manor.http.client import NoConnection
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 from tests.deploy.client.responses import decoding
 
 GOOD = {

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 from manor.deploy.provision.record import Member, Record
 from manor.deploy.provision.ufw import delete_old_rules, wanted_rules
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 
 NEW, OLD = SimpleNamespace(address="192.0.2.1", package=""), SimpleNamespace(address="192.0.2.2", package="0.1")
 

@@ -7,7 +7,7 @@ import pytest
 from manor.deploy.provision import upgrade
 from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.remote import RemoteFailed
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 
 CURRENT = "1.1.0+git20270105000000.12345678"
 

@@ -14,7 +14,7 @@ import pytest
 from manor.cantal.sources.container_images import Image, measure_writable_layer
 from manor.host.kernel import mounts
 from manor.host.lithos_files.master_config import Places
-from manor.images.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
 from manor.lithos.instance.kept_layers import KeptLayers
 from manor.lithos.process_config import read_master
 from manor.lithos.validation.machine_config import read_configured, wanted

@@ -12,9 +12,9 @@ from manor.host.kernel import mounts
 from manor.host.kernel.files import closing_fd
 from manor.host.lithos_files.field_types import Span
 from manor.host.lithos_files.master_config import DEFAULT_ID_POOL
-from manor.images.attributes import ATTRIBUTES_FILE
-from manor.images.hard_links import LINKS_FILE
-from manor.images.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.hard_links import LINKS_FILE
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
 from manor.lithos.errors import StartRefused
 from manor.lithos.instance import data_volumes
 from manor.lithos.instance.own_ids import allocate_range

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from manor.host.container.plan import capability_mask
-from manor.images.attributes import ATTRIBUTES_FILE
-from manor.images.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, format_privileges
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, format_privileges
 from manor.lithos.validation.capabilities import USEFUL_EXTRAS, explain_no_effect
 from manor.lithos.validation.results import OWN_ROOT_CAPABILITIES
 from tests.lithos.instance.test_own_ids import WEB, config, run

@@ -9,7 +9,7 @@ import pytest
 from manor.host.lithos_files.shipped_updates import LEFT_BYTES_MAX
 from manor.host.lithos_files.tracked_files import format_tracked
 from manor.host.volumes.disk.volume import Volume, unpack
-from manor.images.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
 from manor.lithos.instance.shipped_volumes import _check, _User, predict_update
 from tests.lithos.instance.test_shipped_files import Site, no_flushes, read, write  # noqa: F401 (a fixture)
 

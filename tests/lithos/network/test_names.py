@@ -8,7 +8,7 @@ from manor.lithos.network import dns
 from manor.lithos.network.access import plan_instance_names
 from manor.lithos.network.host_firewall import wanted_rules
 from manor.lithos.network.links import overlay_candidates
-from manor.lithos.network.name_service import split_resolv_conf
+from manor.lithos.network.name_server_launcher import split_resolv_conf
 from manor.lithos.network.routing import Pool, Routes, virtual_ip, visible_names
 from manor.model.network.service_map import Backend, Service, ServiceMap
 

@@ -11,7 +11,7 @@ import pytest
 
 from manor.host.kernel import cgroups, netlink
 from manor.host.lithos_files.state import RecordStore
-from manor.lithos.network.name_service import NameService
+from manor.lithos.network.name_server_launcher import NameService
 from tests.lithos.machine import shell
 from tests.lithos.network.lan import CONFIGS, Container, Lan, load
 from tests.waiting import wait_until

@@ -12,7 +12,7 @@ import subprocess
 from pathlib import Path
 
 from manor.host.kernel.files import locked_directory, remove_tree, write_whole
-from manor.images.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
 from manor.vagga.steps.packages import host_apt_options
 
 CACHE = Path("/var/cache/manor-tests/stand-ins")

@@ -5,7 +5,7 @@ from msgspec import to_builtins
 
 from manor.deploy.deployment.assemble.from_images import find_volume_mounts
 from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Tmpfs
-from manor.images.releases import Releases, encode_release, without_mounts
+from manor.image_delivery.releases import Releases, encode_release, without_mounts
 from manor.model.delivery_errors import NameTaken
 from manor.model.release import ReleaseSpec
 from manor.model.volumes.hazards import find_hazards

@@ -9,13 +9,13 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from manor.deploy.compose.yaml_output import Tagged, dump
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile
 from manor.vagga.inputs.file_digests import ProjectFiles
 from manor.vagga.steps.copy_plan import NotPlannable
 from manor.vagga.steps.dockerfile import Dockerfile
 from manor.vagga.steps.dockerfile_context import context_fields, select_context
-from manor.vagga.steps.final_copies import FinalCopies, find_final_copies
+from manor.vagga.steps.dockerfile_copies import FinalCopies, find_final_copies
 from tests.vagga.dockerfiles import generated
 from tests.vagga.dockerfiles.plain_docker import pack
 from tests.vagga.dockerfiles.project import write_project

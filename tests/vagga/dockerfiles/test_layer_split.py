@@ -10,7 +10,7 @@ import tarfile
 import pytest
 
 from manor.host.kernel.holes import CHUNK_BYTES
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.layers import walk_files
 from manor.vagga.image_store.oci_layout import Layout

@@ -19,7 +19,7 @@ from tests.cli.demo.docker import (
     run,
     with_debian_13_buildah,
 )
-from tests.deploy.builder import harness
+from tests.deploy.node_builds import harness
 from tests.vagga.dockerfiles import cases, plain_docker
 from tests.vagga.dockerfiles.project import serve, with_archive_owners
 from tests.waiting import NODE_ERRORS, wait_until

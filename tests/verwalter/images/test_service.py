@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from manor.host.kernel import mounts
-from manor.images.layers import LAYER_FILE, LayerFile
-from manor.images.manifest import build
-from manor.images.receiver import Place, Receiver
-from tests.images.test_receiver import Node
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.manifest import build
+from manor.image_delivery.receiver import Place, Receiver
+from tests.image_delivery.test_receiver import Node
 from tests.verwalter.cluster import ALONE, SITE, Cluster
 from tests.waiting import wait_until
 

@@ -14,7 +14,7 @@ from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.host.lithos_files.master_config import MasterConfig
 from manor.http.client import Refused
-from manor.images.progress import JsonDisplay
+from manor.image_delivery.progress import JsonDisplay
 from manor.lithos.network.pauses import track_pauses
 from manor.model.network.service_map import ServiceMap
 from manor.model.schedule_parts import Schedule

@@ -30,7 +30,7 @@ from manor.deploy.provision.storage_plan import DISK_MIN, StoragePlan, Wishes
 from manor.host.ceph.config import MONITOR_PORT, Disk, StorageConfig, is_aes_key
 from manor.host.ceph.health import usable_bytes
 from manor.host.ceph.protocol import NodeFacts, Request
-from manor.images.progress import end_rows
+from manor.image_delivery.progress import end_rows
 
 _REPORTED_WITHIN_S: Final = 120.0
 _REFUSAL: Final = "nothing was changed; accept this plan with --yes"

@@ -27,7 +27,7 @@ from manor.cli.demo.wait import wait_until
 from manor.config.errors import ManorError
 from manor.config.programs import require_programs
 from manor.host.kernel.files import remove_tree
-from manor.images.receiver import OBJECTS
+from manor.image_delivery.receiver import OBJECTS
 
 DIRECTORY = Path("/var/lib/manor-demo")
 # Cached between runs: the base image, vagga's build cache and the image objects on the nodes.

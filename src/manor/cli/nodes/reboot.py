@@ -33,7 +33,7 @@ from manor.deploy.provision.remote import THIS_MACHINE, RemoteFailed
 from manor.deploy.provision.storage_nodes import observe_pool, stores_copy
 from manor.host.shell import shell_script
 from manor.http.client import Client, ClientError
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.cluster_actions import MODE_ACTIONS, ActivateNode, DrainNode, MaintainNode
 from manor.model.responses import NodeInfo
 from manor.model.views.storage import describe_storage

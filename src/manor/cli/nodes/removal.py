@@ -51,7 +51,7 @@ from manor.deploy.provision.removal_plan import ClusterView
 from manor.deploy.provision.storage_nodes import stores_copy
 from manor.host.shell import shell_script
 from manor.http.client import Client, ClientError
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.cluster_actions import CheckVolumeMove, DrainNode, NodeAction, RemoveNode, UnlockVolume
 
 STOP: Final = "systemctl disable --now --quiet verwalter lithos cantal"

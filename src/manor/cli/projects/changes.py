@@ -8,7 +8,7 @@ from manor.cli.runner import Context, Parser
 from manor.deploy.client.connection import Connection
 from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.session import Session
-from manor.images.progress import LinesDisplay
+from manor.image_delivery.progress import LinesDisplay
 
 if TYPE_CHECKING:
     from manor.deploy.deployment.plan.requests import Change

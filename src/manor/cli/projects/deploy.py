@@ -26,7 +26,7 @@ from manor.deploy.deployment.read_ahead import read_cluster_ahead
 from manor.deploy.deployment.session import Session
 from manor.deploy.provision.clusters import DEFAULT
 from manor.host.kernel.threads import call_in_background
-from manor.images.progress import Display, QuietDisplay
+from manor.image_delivery.progress import Display, QuietDisplay
 from manor.vagga.builder_choice import add_builder_option
 
 if TYPE_CHECKING:

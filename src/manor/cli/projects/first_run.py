@@ -18,7 +18,7 @@ from manor.deploy.deployment.runs.dependencies import dependency_graph, needed_s
 from manor.deploy.deployment.runs.setup_project import DeployedMeanwhile, SetupProject
 from manor.deploy.deployment.runs.setup_release import started_services, wait_for_jobs
 from manor.deploy.deployment.session import Session
-from manor.images.progress import LinesDisplay, QuietDisplay
+from manor.image_delivery.progress import LinesDisplay, QuietDisplay
 from manor.model.views.services import manual_counts
 
 

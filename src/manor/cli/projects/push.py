@@ -19,8 +19,8 @@ from manor.deploy.deployment.execute.upload import COMMIT_WITHIN_S, open_upload_
 from manor.deploy.deployment.file_times import image_times
 from manor.deploy.provision.clusters import NoCluster
 from manor.http.client import Client
-from manor.images.rsync import RsyncTransport
-from manor.images.source import find_source, shared_layers
+from manor.image_delivery.rsync import RsyncTransport
+from manor.image_delivery.source import find_source, shared_layers
 
 EPILOG: Final = """exit status: 0 delivered; 1 some nodes failed; 2 usage; 3 no connection; 5 not authorised;
 7 the image is malformed; 8 the name exists with other contents"""

@@ -13,7 +13,7 @@ from manor.deploy.deployment.plan.rollback_target import failed_rollback_target
 from manor.deploy.deployment.plan.unconfirmed_rollback import UnconfirmedRollback
 from manor.deploy.deployment.queries import fetch_role
 from manor.deploy.deployment.session import Session
-from manor.images.progress import QuietDisplay
+from manor.image_delivery.progress import QuietDisplay
 
 
 def _arguments(parser: Parser) -> None:

@@ -179,7 +179,7 @@ def _run_declared_command(context: Context, view: ClusterView, role: str, words:
 def _deliver_undeployed(context: Context, view: ClusterView, project: str, service: str) -> Setup:
     from manor.deploy.deployment.assemble.compilation import load_compose
     from manor.deploy.deployment.runs.undeployed_service import deliver_undeployed
-    from manor.images.progress import LinesDisplay, QuietDisplay
+    from manor.image_delivery.progress import LinesDisplay, QuietDisplay
 
     selection = context.project
     local = selection.compose if selection.compose_name == project else None

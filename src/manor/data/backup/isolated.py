@@ -32,7 +32,7 @@ from manor.host.kernel.watchdog import undoing
 from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Volume
 from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName
 from manor.host.lithos_files.state import Record, RecordStore
-from manor.images.layers import missing_layers
+from manor.image_delivery.layers import missing_layers
 from manor.lithos.errors import StartRefused
 from manor.lithos.events import RunProbe
 from manor.lithos.instance.database_claims import find_claims, find_data_paths

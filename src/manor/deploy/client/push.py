@@ -25,18 +25,18 @@ from manor.deploy.client.spread import Spread, report_down
 from manor.deploy.client.timeouts import FAST_POLL_S, REPORT_ARRIVES_WITHIN_S
 from manor.deploy.client.wait import Done, Outcome, Waiting, poll, queried_node, retry
 from manor.http.client import Call, Client, ClientError, NoConnection, Refused
-from manor.images import rsync
-from manor.images.batches import Range, count_bytes, read_batch
-from manor.images.id_mapped import IdMapped, open_id_map
-from manor.images.manifest import Manifest, build
-from manor.images.packs import write_packs
-from manor.images.privileges import PRIVILEGES_FILE
-from manor.images.progress import Display, say_detail, say_once
-from manor.images.releases import Publication, encode_release, read_release
-from manor.images.scratch import remove_abandoned_scratch, scratch_directory
-from manor.images.source import Source, find_source
-from manor.images.times import format_times
-from manor.images.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
+from manor.image_delivery import rsync
+from manor.image_delivery.batches import Range, count_bytes, read_batch
+from manor.image_delivery.id_mapped import IdMapped, open_id_map
+from manor.image_delivery.manifest import Manifest, build
+from manor.image_delivery.packs import write_packs
+from manor.image_delivery.privileges import PRIVILEGES_FILE
+from manor.image_delivery.progress import Display, say_detail, say_once
+from manor.image_delivery.releases import Publication, encode_release, read_release
+from manor.image_delivery.scratch import remove_abandoned_scratch, scratch_directory
+from manor.image_delivery.source import Source, find_source
+from manor.image_delivery.times import format_times
+from manor.image_delivery.upload import BegunDelivery, object_opener, upload_objects, wanted_ranges
 from manor.model.delivery_errors import BadUsage, Corrupt, DeliveryError, NameTaken
 from manor.model.path_names import check_image_name, check_role_version, check_sandbox_name, flat
 from manor.model.responses import NodeInfo, Status

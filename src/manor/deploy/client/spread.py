@@ -16,7 +16,7 @@ import msgspec
 from manor.deploy.client import wait as waiting
 from manor.deploy.client.wait import Done, Outcome, Waiting, now, poll, queried_node, retry
 from manor.http.client import Client
-from manor.images.progress import Display, say_once
+from manor.image_delivery.progress import Display, say_once
 from manor.model.limits import RESTART_WITHIN_S
 from manor.model.responses import NodeInfo
 

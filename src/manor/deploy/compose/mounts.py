@@ -28,7 +28,7 @@ from manor.deploy.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
 from manor.deploy.compose.yaml_output import Tagged
 from manor.host.lithos_files.container import DataVolume, ImagePath, RootDir
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
-from manor.images.attributes import Attributes
+from manor.image_delivery.attributes import Attributes
 from manor.vagga.steps.image_config import REPLICAS_MAX, VolumePolicy, volume_mount_points
 from manor.vagga.steps.image_overrides import ImageConfig
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from manor.deploy.compose.yaml_output import Tagged
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.inputs.path_rules import below_work
 

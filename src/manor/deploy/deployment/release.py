@@ -16,7 +16,7 @@ from manor.deploy.deployment.file_times import image_times
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.host.lithos_files.container import ContainerConfig
 from manor.host.lithos_files.container_file import read_container
-from manor.images.source import Source, find_source, shared_layers
+from manor.image_delivery.source import Source, find_source, shared_layers
 from manor.model.overtaking import Checked
 from manor.model.release import ReleaseSpec, ServiceRecord
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from manor.config.findings import warn
 from manor.deploy.client.connection import Connection
 from manor.deploy.provision.clusters import Cluster
-from manor.images.progress import Display, LinesDisplay
+from manor.image_delivery.progress import Display, LinesDisplay
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,9 @@ from typing import Final
 
 from manor.config.errors import visible
 from manor.deploy.deployment.release import BuiltRelease
-from manor.images.manifest import read_cached_hashes
-from manor.images.progress import PERCENT_STEP, Display, QuietDisplay, is_live
-from manor.images.source import shared_layers
+from manor.image_delivery.manifest import read_cached_hashes
+from manor.image_delivery.progress import PERCENT_STEP, Display, QuietDisplay, is_live
+from manor.image_delivery.source import shared_layers
 
 _NAMES_MAX: Final = 3
 

@@ -18,7 +18,7 @@ from manor.deploy.provision.clusters import Cluster, Host
 from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.remote import RemoteFailed
 from manor.http.client import ClientError
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.responses import Status
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from manor.deploy.provision.key_files import generate_identity, identities_file,
 from manor.deploy.provision.on_node import Request, Result
 from manor.deploy.provision.planning import EtcFiles
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 
 CONFIGURE_TIMEOUT_S: Final = 1800.0

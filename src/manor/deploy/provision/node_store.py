@@ -39,7 +39,7 @@ from manor.http.client import Client, ClientError
 from manor.http.trust.keys import RECEIVERS_FILE, REMOVED_FILE, SEALED_RECORD_FILE, ClusterKeys
 from manor.http.trust.node_name import node_name
 from manor.http.trust.requests import MACHINE_ID_FILE, sign
-from manor.images.build_protocol import ENABLED_FILE
+from manor.image_delivery.build_protocol import ENABLED_FILE
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY, DEFAULT_SANDBOX_PUBLIC_KEY
 from manor.model.ingress.proxies import PROXIES_FILE
 

@@ -22,8 +22,8 @@ from manor.deploy.packaging.targets import Target, local_target
 from manor.deploy.packaging.versions import is_older
 from manor.deploy.provision.remote import Remote, RemoteFailed
 from manor.host.shell import shell_script
-from manor.images import build_protocol
-from manor.images.progress import Display
+from manor.image_delivery import build_protocol
+from manor.image_delivery.progress import Display
 
 CACHE: Final = cache_directory() / "packages"
 FETCH_TIMEOUT_S: Final = 600.0

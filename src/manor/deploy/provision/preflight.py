@@ -14,7 +14,7 @@ from manor.deploy.provision.packages import Package
 from manor.deploy.provision.remote import Remote
 from manor.deploy.provision.requirements import Unmet, find_unmet
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 
 CLOCK_WARNING_S: Final = 2.0
 CLOCK_REFUSED_S: Final = 60.0

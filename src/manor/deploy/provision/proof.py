@@ -30,7 +30,7 @@ from manor.deploy.provision.errors import SetupFailed
 from manor.deploy.provision.joining import has_leader
 from manor.deploy.provision.proof_plan import agreeing_nodes, plan_services, split_into_groups
 from manor.http.client import ClientError
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.lithos.self_test.protocol import Check, CheckResult, Describe, Outcome, Probe, Request, Result, Start, View
 from manor.model.names import name_nodes
 from manor.model.network.allocation import routable_ipv4

@@ -10,7 +10,7 @@ from manor.deploy.client.wait import Waiting
 from manor.deploy.provision.clusters import Cluster, Host
 from manor.deploy.provision.joining import has_leader, in_parallel, wait_until
 from manor.http.client import Client
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.cluster_actions import AdmitNode
 from manor.model.responses import NodeInfo, Status
 

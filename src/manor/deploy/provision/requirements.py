@@ -21,7 +21,7 @@ from manor.deploy.provision.errors import refuse_if
 from manor.deploy.provision.remote import Remote
 from manor.host.container.requirements import KERNEL_LEAST
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 
 _BUSY_WITHIN_S: Final = 600.0
 _POLL_S: Final = 3.0

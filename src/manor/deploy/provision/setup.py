@@ -53,7 +53,7 @@ from manor.deploy.provision.survey import survey_after_failures
 from manor.deploy.provision.upgrade import can_run_beside, upgrade_in_turn, upgrade_without_leader
 from manor.http.trust.keys import generate_key
 from manor.http.trust.tokens import Tokens
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.lithos.process_config import DEFAULT_SANDBOX_KEY
 from manor.model.limits import NODES_MAX
 

@@ -23,7 +23,7 @@ from manor.deploy.provision.survey import survey_cluster
 from manor.host.ceph.config import CONFIG_FILE, DATA_DIRECTORY, MONITOR_PORT, OSD_PORTS, StorageConfig
 from manor.host.ceph.protocol import NodeFacts, Operation, Request, Response
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.volumes.replication import PoolHealth
 
 _STORAGE: Final[Call[Request, Response]] = Call(name="storage", response=Response, timeout_s=None)

@@ -12,7 +12,7 @@ from manor.deploy.provision.joining import in_parallel
 from manor.deploy.provision.preflight import Facts
 from manor.deploy.provision.record import Record
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 
 PROFILE: Final = "manor"
 _AGENT_PORTS: Final = f"{VERWALTER_PORT},{CANTAL_PORT}"

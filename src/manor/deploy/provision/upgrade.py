@@ -12,7 +12,7 @@ from manor.deploy.provision.joining import has_leader, in_parallel, wait_until_j
 from manor.deploy.provision.packages import Package, install
 from manor.deploy.provision.preflight import Facts
 from manor.deploy.provision.remote import RemoteFailed
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 
 # The first release of the previous protocol. The daemons of earlier ones cannot work with today's.
 OLDEST_PEER: Final = "1.1.0"

@@ -24,7 +24,7 @@ from manor.deploy.provision.preflight import Facts
 from manor.deploy.provision.remote import RemoteFailed
 from manor.deploy.provision.wireguard_peer import WireguardPeer
 from manor.host.shell import shell_script
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 
 DEFAULT_NETWORK: Final = "10.212.0.0/16"
 PORT: Final = 51821  # WireGuard's usual port stays free for the administrator's own VPN

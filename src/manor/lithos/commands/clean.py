@@ -18,7 +18,7 @@ from manor.host.kernel.files import remove_tree, sync_directory
 from manor.host.lithos_files.master_config import Places
 from manor.host.lithos_files.sandbox import SandboxConfig
 from manor.host.lithos_files.state import RecordStore
-from manor.images.layers import lower_layers
+from manor.image_delivery.layers import lower_layers
 from manor.lithos.commands.options import add_config, is_verbose, parser, run_reporting_errors
 from manor.lithos.errors import LithosError
 from manor.lithos.master.bootstrap import read_master_config

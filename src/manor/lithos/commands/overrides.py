@@ -32,7 +32,7 @@ from manor.host.lithos_files.container import (
 )
 from manor.host.lithos_files.field_types import COMMAND_PREFIX, InstanceName, is_below, is_process_name, normal
 from manor.host.lithos_files.processes import ProcessEntry
-from manor.images.layers import locate
+from manor.image_delivery.layers import locate
 from manor.lithos.errors import Fatal
 from manor.lithos.instance.container_exec import with_exec_options
 from manor.lithos.instance.own_variables import sets_variable

@@ -30,7 +30,7 @@ from manor.host.kernel.files import closing_fd
 from manor.host.kernel.rooted_paths import open_inside
 from manor.host.lithos_files.container import DataVolume, Volume
 from manor.host.volumes.disk.unopened import is_unopened, mark_opened
-from manor.images.layers import locate
+from manor.image_delivery.layers import locate
 from manor.lithos.errors import StartRefused
 from manor.lithos.validation.results import Instance, PlannedVolume
 

@@ -5,7 +5,7 @@
     image        an id-mapped mount, in which the owner of the image's top directory appears as root
     deletions    whiteouts for the paths that the image deletes from those below it
 
-The last three are repeated for each lower layer of a layered image (`images/layers.py`).
+The last three are repeated for each lower layer of a layered image (`image_delivery/layers.py`).
 
 The attributes layer is made by running chown and chmod on an overlay with `metacopy`, which copies no file contents.
 It is cached with the deletions, in a tmpfs per image and id range. An overlay keeps its layers alive, so the cache can
@@ -27,11 +27,11 @@ from manor.host.container.plan import capability_mask
 from manor.host.kernel import mounts, namespaces
 from manor.host.kernel.files import closing_fd, locked_directory, remove_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.images.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
-from manor.images.hard_links import read_links
-from manor.images.layers import lower_layers, read_layer_file
-from manor.images.named_pipes import PIPES_FILE, change_file_type, read_pipes
-from manor.images.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, read_privileges
+from manor.image_delivery.attributes import ATTRIBUTES_FILE, Attributes, read_attributes
+from manor.image_delivery.hard_links import read_links
+from manor.image_delivery.layers import lower_layers, read_layer_file
+from manor.image_delivery.named_pipes import PIPES_FILE, change_file_type, read_pipes
+from manor.image_delivery.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, Privileges, read_privileges
 from manor.lithos.errors import StartRefused
 from manor.lithos.instance.own_ids import bind_source, user_namespace
 from manor.lithos.instance.shared_inodes import LinkedFile, copy_up, find_linked_files, restore_links

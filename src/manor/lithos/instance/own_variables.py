@@ -10,7 +10,7 @@ from manor.host.lithos_files.container import ContainerConfig
 from manor.host.lithos_files.container_file import read_container
 from manor.host.lithos_files.processes import entry_of_instance
 from manor.host.lithos_files.state import Record
-from manor.images.layers import locate
+from manor.image_delivery.layers import locate
 
 
 def sets_variable(config: ContainerConfig, image: Path, name: str) -> bool:

@@ -38,11 +38,11 @@ from manor.host.lithos_files.container import (
     Tmpfs,
     reserved_mount_point,
 )
-from manor.images.attributes import ATTRIBUTES_FILE
-from manor.images.hard_links import LINKS_FILE
-from manor.images.layers import LAYER_FILE
-from manor.images.named_pipes import PIPES_FILE
-from manor.images.privileges import PRIVILEGES_FILE
+from manor.image_delivery.attributes import ATTRIBUTES_FILE
+from manor.image_delivery.hard_links import LINKS_FILE
+from manor.image_delivery.layers import LAYER_FILE
+from manor.image_delivery.named_pipes import PIPES_FILE
+from manor.image_delivery.privileges import PRIVILEGES_FILE
 from manor.lithos.errors import StartRefused
 from manor.lithos.instance.data_volumes import add_mount_point, prepare_volume, seeding_directory
 from manor.lithos.instance.database_claims import checker_paths

@@ -33,7 +33,7 @@ from manor.host.kernel.file_systems import sync_file_system
 from manor.host.kernel.files import closing_fd, remove_tree
 from manor.host.kernel.live_tree import opened_path, walk_tree
 from manor.host.kernel.rooted_paths import open_beneath_no_symlinks
-from manor.images.attributes import Attributes
+from manor.image_delivery.attributes import Attributes
 from manor.lithos.instance.database_files import Databases, is_open_in_wal_mode, marks_database_directory
 from manor.lithos.instance.shipped_marks import ShippedMarks
 

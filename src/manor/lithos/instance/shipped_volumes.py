@@ -39,7 +39,7 @@ from manor.host.lithos_files.shipped_updates import (
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_BYTES_MAX, TRACKED_SUFFIX, select_tracked
 from manor.host.volumes.disk.volumes_dir import make_volumes_dir
 from manor.host.volumes.replaced import replaced_contents
-from manor.images.attributes import Attributes, read_attributes
+from manor.image_delivery.attributes import Attributes, read_attributes
 from manor.lithos.instance.database_files import Databases
 from manor.lithos.instance.shipped_files import (
     Comparison,

@@ -11,7 +11,7 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.host.kernel.timed_wait import wait_at_most
 from manor.host.lithos_files.sandbox import SandboxConfig
-from manor.images.layers import missing_layers
+from manor.image_delivery.layers import missing_layers
 from manor.lithos.instance.host import Host
 from manor.lithos.instance.image_layers import prepared_layers, resolve_image
 from manor.lithos.instance.own_ids import allocate_range

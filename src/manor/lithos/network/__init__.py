@@ -1,7 +1,8 @@
 """Container networking: routed links with service discovery, and the older bridge.
 
 `routing.py` decides where traffic goes, `ruleset.py` expresses that in nftables, and `router.py` applies it to the
-kernel. Start with `router.py`. `overlay.py` joins the nodes' subnets, and `name_service.py` gives containers DNS.
+kernel. Start with `router.py`. `overlay.py` joins the nodes' subnets. `dns_resolver.py` answers a container's
+name lookups, in the process of `name_server.py`.
 
 Design decisions:
 
@@ -23,7 +24,7 @@ Design decisions:
   IP to `relay.py`. The service's node only refuses: after the drain it closes the old instance
   (`last_requests.py`), and it opens the successor without a new schedule. Dropping SYNs instead would add
   seconds of back-off and fail short connect timeouts, and not every kernel has nftables' `queue`.
-- The name server is a process of its own. The supervisor may crash or re-execute itself. `name_service.py`
+- The name server is a process of its own. The supervisor may crash or re-execute itself. Its launcher
   binds the sockets inside each container's namespace and hands them over. After an upgrade it re-executes itself with
   them.
 """

@@ -1,4 +1,4 @@
-"""The process that runs the resolvers of all containers. `name_service.py` starts it and hands it their sockets.
+"""The process that runs the resolvers of all containers. `name_server_launcher.py` hands it their sockets.
 
 It is separate from the supervisor, so that names resolve while that restarts, and a flood of queries cannot stall it.
 It reads each container's zone from a file, and lets go of the container when that file is gone.
@@ -26,7 +26,7 @@ from typing import Final
 
 from manor.host.kernel import cgroups
 from manor.lithos.network import dns
-from manor.lithos.network.resolver import Resolver
+from manor.lithos.network.dns_resolver import Resolver
 
 MODULE: Final = "manor.lithos.network.name_server"
 ZONE_FILE: Final = "zone.json"

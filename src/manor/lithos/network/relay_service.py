@@ -22,7 +22,7 @@ from manor.host.kernel import cgroups
 from manor.host.kernel.files import write_whole
 from manor.lithos.log import log
 from manor.lithos.network import relay
-from manor.lithos.network.name_service import start_detached
+from manor.lithos.network.name_server_launcher import start_detached
 from manor.lithos.network.pauses import Hold
 
 BACKLOG: Final = 4_096

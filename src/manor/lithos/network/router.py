@@ -47,7 +47,7 @@ from manor.lithos.network.listeners import (
     find_substitute_ports,
     has_own_ports,
 )
-from manor.lithos.network.name_service import NameService, installed_version, write_zone
+from manor.lithos.network.name_server_launcher import NameService, installed_version, write_zone
 from manor.lithos.network.overlay import Overlay, apply_overlay, plan_overlay
 from manor.lithos.network.pauses import Hold, divert_paused, track_pauses
 from manor.lithos.network.published_ports import (

@@ -13,8 +13,8 @@ from manor.host.kernel import namespaces, netlink
 from manor.host.kernel.files import closing_fd
 from manor.host.lithos_files.master_config import MasterConfig
 from manor.lithos.network import dns
+from manor.lithos.network.dns_resolver import UPSTREAM_TIMEOUT_S
 from manor.lithos.network.peer_checks import NODE_PORTS_NEEDED
-from manor.lithos.network.resolver import UPSTREAM_TIMEOUT_S
 from manor.lithos.network.routing import virtual_ip
 from manor.lithos.self_test import guest
 from manor.lithos.self_test.container import BuiltInContainer

@@ -25,7 +25,7 @@ from manor.host.lithos_files.container import (
     reserved_mount_point,
 )
 from manor.host.lithos_files.field_types import normal
-from manor.images.layers import locate, missing_layers, read_layer_file
+from manor.image_delivery.layers import locate, missing_layers, read_layer_file
 from manor.lithos.validation.results import ConfigIssue, HostPath, Instance, PlannedVolume, container, sandbox
 from manor.lithos.validation.volumes import volume_above
 from manor.model.delivery_errors import ImageMalformed

@@ -1,4 +1,4 @@
-"""Split a build into the images of `images/layers.py`, so that what follows a change costs as much as the change.
+"""Split a build into the images of `image_delivery/layers.py`, so that a deployment costs as much as its change.
 
 Consecutive layers of the build cache are merged into shared layers, which are stored as images named by their content.
 The boundaries depend only on the layers below them, so a change at the end of a Dockerfile keeps the earlier ones.
@@ -16,10 +16,16 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from manor.images.hard_links import LINKS_FILE, format_links
-from manor.images.layers import LAYER_FILE, LayerFile
-from manor.images.named_pipes import PIPES_FILE, change_file_type, format_pipes
-from manor.images.privileges import CAPABILITY_XATTR, PRIVILEGES_FILE, SET_ID_BITS, Privileges, format_privileges
+from manor.image_delivery.hard_links import LINKS_FILE, format_links
+from manor.image_delivery.layers import LAYER_FILE, LayerFile
+from manor.image_delivery.named_pipes import PIPES_FILE, change_file_type, format_pipes
+from manor.image_delivery.privileges import (
+    CAPABILITY_XATTR,
+    PRIVILEGES_FILE,
+    SET_ID_BITS,
+    Privileges,
+    format_privileges,
+)
 from manor.vagga.image_store.build_state import BuildState
 from manor.vagga.image_store.file_index import Entry, identity_of
 from manor.vagga.image_store.layers import Layer, Merged, flatten, merge

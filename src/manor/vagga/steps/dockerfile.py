@@ -1,6 +1,6 @@
 """`!Dockerfile`: build an image with Docker or rootless buildah, then import it like `!Image`.
 
-The builder is not part of the cache key, so changing it rebuilds nothing. It does not get the `final_copies.py`, so an
+The builder is not part of the cache key, so changing it rebuilds nothing. It does not get the final `COPY`s, so an
 edit of their files needs no builder.
 
 For buildah, vagga fetches the base images itself, with the user's registry logins, and copies the context. It can
@@ -79,8 +79,8 @@ from manor.vagga.steps.dockerfile_context import (
     restore_modes,
     select_context,
 )
+from manor.vagga.steps.dockerfile_copies import FinalCopies, find_final_copies
 from manor.vagga.steps.files import InputChanged, copy_inputs
-from manor.vagga.steps.final_copies import FinalCopies, find_final_copies
 from manor.vagga.steps.image import (
     IMPORT_FORMAT,
     Architecture,

@@ -12,7 +12,7 @@ from typing import Any, Final
 from manor.config.errors import ManorError
 from manor.http.errors import HttpProblem
 from manor.http.message import Request
-from manor.images.releases import Releases
+from manor.image_delivery.releases import Releases
 from manor.model.release import ReleaseSpec
 from manor.model.responses import CertificateInfo, NodeInfo
 from manor.model.schedule_parts import Schedule

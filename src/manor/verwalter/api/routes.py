@@ -15,7 +15,7 @@ import aiohttp
 from manor.http.message import Request
 from manor.http.routes import Route
 from manor.http.service import Service
-from manor.images.releases import Releases
+from manor.image_delivery.releases import Releases
 from manor.model.origin import Origin
 from manor.model.reports import REPORT_BYTES_MAX
 from manor.model.responses import Ok

@@ -1,4 +1,4 @@
-"""Distribution of images and releases between nodes. `manor.images` defines and verifies images.
+"""Distribution of images and releases between nodes. `manor.image_delivery` defines and verifies images.
 
 `manor push` uploads to one node (`routes.py`). The others fetch from any node that has the image (`fetch.py`,
 `downloads.py`), so the number of sources grows with each transfer. `catch_up.py`

@@ -17,11 +17,11 @@ from manor.config.errors import ManorError
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.images import build_protocol as protocol
-from manor.images.batches import BatchQueue
-from manor.images.manifest import parse
-from manor.images.times import format_times
-from manor.images.upload import BegunDelivery, wanted_ranges
+from manor.image_delivery import build_protocol as protocol
+from manor.image_delivery.batches import BatchQueue
+from manor.image_delivery.manifest import parse
+from manor.image_delivery.times import format_times
+from manor.image_delivery.upload import BegunDelivery, wanted_ranges
 from manor.model.path_names import ROLE
 from manor.verwalter.api.forwarding import Forwarding
 from manor.verwalter.api.scopes import project_in_path

@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping
 
 from manor.config.errors import ConfigError
-from manor.images.releases import check_metadata
+from manor.image_delivery.releases import check_metadata
 from manor.model.delivery_errors import BadUsage, DeliveryError
 from manor.model.reports import Reports
 from manor.verwalter.election.node import Node

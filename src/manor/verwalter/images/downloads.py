@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from manor.images.batches import BODY_BYTES_MAX, Range, count_bytes, read_batch
+from manor.image_delivery.batches import BODY_BYTES_MAX, Range, count_bytes, read_batch
 from manor.model.delivery_errors import BadUsage
 
 LEASE_S: Final = 5.0  # a slot is free again this long after its last request

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from manor.host.kernel.timed_wait import wait_at_most
-from manor.images.batches import IN_FLIGHT, BatchQueue
+from manor.image_delivery.batches import IN_FLIGHT, BatchQueue
 from manor.model.delivery_errors import BadUsage, Busy, DeliveryError, DiskFailed, ImageMalformed, NameTaken, NotBegun
 from manor.model.limits import RESTART_WITHIN_S
 from manor.verwalter.election.node import Node

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from manor.host.kernel.clock import settled_time
 from manor.host.kernel.files import write_whole
-from manor.images.layers import lower_layers
-from manor.images.receiver import KEPT_S, Place
+from manor.image_delivery.layers import lower_layers
+from manor.image_delivery.receiver import KEPT_S, Place
 from manor.verwalter.election.node import Node
 from manor.verwalter.images.store import ImageStore
 from manor.verwalter.render.deployer import Deployer

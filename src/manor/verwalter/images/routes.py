@@ -15,10 +15,10 @@ from manor.config.errors import ConfigError, ManorError
 from manor.http.errors import HttpProblem
 from manor.http.message import Request, Response
 from manor.http.routes import Route
-from manor.images.batches import BODY_BYTES_MAX
-from manor.images.manifest import HEADERS, MANIFEST_BYTES_MAX
-from manor.images.receiver import OBJECTS, BadObjects
-from manor.images.releases import METADATA_BYTES_MAX, check_metadata
+from manor.image_delivery.batches import BODY_BYTES_MAX
+from manor.image_delivery.manifest import HEADERS, MANIFEST_BYTES_MAX
+from manor.image_delivery.receiver import OBJECTS, BadObjects
+from manor.image_delivery.releases import METADATA_BYTES_MAX, check_metadata
 from manor.model.delivery_errors import (
     BadUsage,
     DeliveryError,

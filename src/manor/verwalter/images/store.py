@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from manor.config.errors import ManorError
-from manor.images.layers import missing_layers
-from manor.images.receiver import Place, Receiver
-from manor.images.releases import Releases
+from manor.image_delivery.layers import missing_layers
+from manor.image_delivery.receiver import Place, Receiver
+from manor.image_delivery.releases import Releases
 from manor.model.delivery_errors import NoSpace
 from manor.verwalter.render.node_report import Reporter
 from manor.verwalter.settings import Options

@@ -27,8 +27,8 @@ from manor.host.volumes.abandoned_locks import read_abandoned_locks
 from manor.host.volumes.attached import StorageStatus, read_storage_status
 from manor.host.volumes.fence import read_fences
 from manor.host.volumes.stale_writes import read_written_copies
-from manor.images.layers import missing_layers
-from manor.images.receiver import Place
+from manor.image_delivery.layers import missing_layers
+from manor.image_delivery.receiver import Place
 from manor.lithos import process_config as lithos
 from manor.model.backup_status import BackupReport, report_backups
 from manor.model.health.instance_history import History, mark_crash_loops

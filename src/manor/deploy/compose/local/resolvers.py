@@ -15,7 +15,7 @@ from manor.deploy.compose.process import default_hostname
 from manor.deploy.compose.service import Service
 from manor.host.kernel import namespaces
 from manor.lithos.network import dns
-from manor.lithos.network.resolver import Resolver, listen
+from manor.lithos.network.dns_resolver import Resolver, listen
 from manor.model.network.service_map import container_name
 
 

@@ -17,7 +17,7 @@ from manor.deploy.compose.parser.model import Project
 from manor.deploy.deployment.assemble.image_files import files_below
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.routes import routes_of
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 from manor.model.ingress.assets import KEPT_DAYS, find_excess, is_asset, parse_assets
 from manor.model.release import ReleaseSpec, ServiceRecord
 

@@ -15,8 +15,8 @@ from manor.config.errors import ManorError
 from manor.config.files import decode_text
 from manor.deploy.compose.generated import GeneratedContainer
 from manor.deploy.compose.image_steps import DockerfileStep, image_sources
-from manor.images.build_protocol import File
-from manor.images.layers import LAYER_FILE
+from manor.image_delivery.build_protocol import File
+from manor.image_delivery.layers import LAYER_FILE
 from manor.vagga.inputs.context_modes import kept_mode
 from manor.vagga.inputs.context_reads import UsableFiles
 from manor.vagga.inputs.dockerfile_syntax import ParsedDockerfile

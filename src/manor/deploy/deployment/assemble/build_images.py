@@ -22,7 +22,7 @@ from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.release import DeployFailed
 from manor.host.kernel.startup import importing
-from manor.images.progress import Display, QuietDisplay, show_row
+from manor.image_delivery.progress import Display, QuietDisplay, show_row
 from manor.vagga.activity import Activity
 from manor.vagga.build_stamp import describe_request, use_stamp
 from manor.vagga.builder_choice import LOCAL_BUILDERS, VARIABLE, BuilderKind, builds_on_node, requested_builder
@@ -40,7 +40,7 @@ _LATER_STEPS: Final = (
     "deployment.execute.upload",
     "deployment.execute.plan_steps",
     "deployment.execute.follow",
-    "deployment.execute.verdicts",
+    "deployment.execute.verdict_wait",
     "client.failed_requests",
     "client.killed_servers",
 )

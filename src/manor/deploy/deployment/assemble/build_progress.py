@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from manor.config.errors import visible
-from manor.images.progress import Display, QuietDisplay, is_live, show_row
+from manor.image_delivery.progress import Display, QuietDisplay, is_live, show_row
 from manor.vagga.activity import Activity
 
 _TICK_S: Final = 0.5

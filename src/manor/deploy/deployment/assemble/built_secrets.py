@@ -8,7 +8,7 @@ from manor.config.findings import Finding, Severity
 from manor.deploy.compose.parser.model import Project
 from manor.deploy.compose.secret_files import check_built_image
 from manor.deploy.deployment.release import BuiltRelease
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 
 
 def check_secret_files(project: Project, release: BuiltRelease) -> Iterator[Finding]:

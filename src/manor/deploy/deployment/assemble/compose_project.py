@@ -65,7 +65,7 @@ from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.host.kernel.files import write_whole
 from manor.host.kernel.threads import call_in_background
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 from manor.vagga.builder_choice import BuilderKind

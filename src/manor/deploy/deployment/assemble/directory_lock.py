@@ -9,7 +9,7 @@ from pathlib import Path
 
 from manor.deploy.deployment.release import DeployFailed
 from manor.host.kernel.files import locked_directory
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.vagga.image_store.location import create_compose_store
 
 

@@ -16,8 +16,8 @@ from manor.deploy.compose.parser.model import Project
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.kernel.rooted_paths import stat_inside
 from manor.host.lithos_files.container import ContainerConfig
-from manor.images.layers import locate
-from manor.images.source import shared_layers
+from manor.image_delivery.layers import locate
+from manor.image_delivery.source import shared_layers
 
 
 def check_executables(project: Project, release: BuiltRelease) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ from manor.deploy.deployment.assemble.volume_notices import seed_digests
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.lithos_files.container import ContainerConfig
 from manor.host.lithos_files.field_types import HOST_GATEWAY
-from manor.images.releases import without_mounts
+from manor.image_delivery.releases import without_mounts
 from manor.model.project_section import ProjectSection
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.updates.data_variables import find_data_variable

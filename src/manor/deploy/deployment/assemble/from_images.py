@@ -27,8 +27,8 @@ from manor.deploy.deployment.manifest import FILE, ProjectRole
 from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.host.lithos_files.container import DataVolume, ImagePath, Persistent, Readonly, SecretFile, Secrets
 from manor.host.lithos_files.container_file import read_container
-from manor.images.releases import read_release
-from manor.images.source import find_source
+from manor.image_delivery.releases import read_release
+from manor.image_delivery.source import find_source
 from manor.model.declaration import Role
 from manor.model.release import ReleaseSpec, ServiceRecord
 from manor.model.rules.releases import declaration_problems, declared_role

@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from manor.images.layers import read_layer_file
-from manor.images.source import shared_layers
+from manor.image_delivery.layers import read_layer_file
+from manor.image_delivery.source import shared_layers
 
 ReadFiles = Callable[
     [Path, Collection[str]], Mapping[str, bytes]
@@ -26,7 +26,7 @@ class ListedFile(NamedTuple):
 
 def files_below(root: Path, directory: str) -> dict[bytes, ListedFile]:
     """Return the regular files that vagga has listed below a directory, by their paths without the first slash."""
-    from manor.images.manifest import read_cached_hashes
+    from manor.image_delivery.manifest import read_cached_hashes
 
     files: dict[bytes, ListedFile] = {}
     for layer in (*shared_layers(root).values(), root):

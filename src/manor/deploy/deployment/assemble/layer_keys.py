@@ -22,7 +22,7 @@ from manor.deploy.deployment.assemble.build_inputs import digest_inputs
 from manor.deploy.deployment.assemble.start_times import base_digest
 from manor.deploy.deployment.file_times import mounted_layers
 from manor.deploy.deployment.release import BuiltRelease, BuiltService
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 from manor.model.release import ReleaseSpec, ServiceRecord
 
 # These say how the image is obtained, and when or how many containers start.

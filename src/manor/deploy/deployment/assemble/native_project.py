@@ -32,7 +32,7 @@ from manor.deploy.deployment.options import DeployOptions
 from manor.deploy.deployment.queries import fetch_role, fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
-from manor.images.releases import read_release
+from manor.image_delivery.releases import read_release
 from manor.model.release import ReleaseSpec
 
 _Drafts = Sequence[BuiltRelease]

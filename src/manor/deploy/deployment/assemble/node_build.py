@@ -32,10 +32,10 @@ from manor.deploy.deployment.queries import fetch_base
 from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.deploy.deployment.upload_progress import upload_display
 from manor.http.client import Client, ClientError, Refused
-from manor.images import build_protocol as protocol
-from manor.images.batches import BatchQueue, read_batch
-from manor.images.progress import Display, say_detail, show_row
-from manor.images.source import shared_layers
+from manor.image_delivery import build_protocol as protocol
+from manor.image_delivery.batches import BatchQueue, read_batch
+from manor.image_delivery.progress import Display, say_detail, show_row
+from manor.image_delivery.source import shared_layers
 from manor.model.path_names import check_image_name
 from manor.model.responses import NodeInfo
 from manor.vagga.inputs.build_credentials import VARIABLE

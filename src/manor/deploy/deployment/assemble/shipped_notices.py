@@ -74,7 +74,7 @@ def _mounted_sources(release: BuiltRelease) -> list[Path]:
 
 def _shipped_files(release: BuiltRelease, source: Path) -> Iterator[str]:
     """Yield the local paths of the files that the release's images have from a mounted path."""
-    from manor.images.manifest import read_cached_hashes
+    from manor.image_delivery.manifest import read_cached_hashes
 
     local = str(source)
     for image, mounted in release.mounted.items():

@@ -9,7 +9,7 @@ from typing import Final
 from manor.deploy.deployment.file_times import mounted_layers
 from manor.deploy.deployment.release import BuiltRelease, BuiltService
 from manor.host.lithos_files.container import DataVolume
-from manor.images.source import shared_layers
+from manor.image_delivery.source import shared_layers
 
 CHECKS_AWAITED: Final = 2  # the first may come too early
 STARTS_WITHIN_S: Final = 60  # apart from the waits for checks
@@ -42,7 +42,7 @@ def base_digest(root: Path) -> str:
 
     The names of layers stand for their content. Empty if the image has neither layers nor a list of its files.
     """
-    from manor.images.manifest import read_cached_hashes
+    from manor.image_delivery.manifest import read_cached_hashes
 
     mounted = mounted_layers(root)
     parts = [name for name in shared_layers(root) if name not in mounted]

@@ -12,8 +12,8 @@ from manor.deploy.compose.compiler import CompiledProject
 from manor.deploy.compose.parser.model import Project
 from manor.deploy.deployment.assemble.build_images import is_up_to_date
 from manor.host.container.accounts import UnknownAccount, find_account
-from manor.images.layers import locate
-from manor.images.source import shared_layers
+from manor.image_delivery.layers import locate
+from manor.image_delivery.source import shared_layers
 from manor.vagga.image_store.location import find_store
 
 

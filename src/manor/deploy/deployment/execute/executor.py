@@ -16,7 +16,7 @@ from manor.deploy.deployment.queries import fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
 from manor.http.agent_clock import cluster_time
-from manor.images.progress import end_rows, show_step
+from manor.image_delivery.progress import end_rows, show_step
 from manor.model.responses import RoleInfo
 
 
@@ -100,6 +100,6 @@ def report_unchanged(session: Session, plans: Sequence[Plan]) -> None:
         if role.waits_for:
             session.warn(f"{name} still waits for {role.waits_for}; see `manor status`")
         if role.failed_versions:
-            from manor.deploy.deployment.execute.rollback import dismiss_rollback
+            from manor.deploy.deployment.execute.rollback_request import dismiss_rollback
 
             dismiss_rollback(session.connection, name, role, session.display)

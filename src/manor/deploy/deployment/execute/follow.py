@@ -18,7 +18,7 @@ from manor.deploy.deployment.execute.last_lines import process_log_lines
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.http.agent_clock import cluster_time
-from manor.images.progress import JsonDisplay, end_rows, show_results, show_row, show_transient
+from manor.image_delivery.progress import JsonDisplay, end_rows, show_results, show_row, show_transient
 from manor.model.responses import Kind, RoleInfo
 
 STARTED_WITHIN_S: Final = 5.0  # before it is followed, a rollout may have run its first processes

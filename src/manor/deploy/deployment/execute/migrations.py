@@ -16,7 +16,7 @@ from manor.deploy.deployment.execute.updates import apply_action, restart_servic
 from manor.deploy.deployment.release import DeployFailed
 from manor.deploy.deployment.session import Session
 from manor.http.agent_clock import cluster_time
-from manor.images.progress import end_rows, show_row
+from manor.image_delivery.progress import end_rows, show_row
 from manor.model.actions import Migrate
 from manor.model.responses import RoleInfo
 

@@ -27,9 +27,9 @@ from manor.deploy.deployment.session import Session
 from manor.deploy.deployment.upload_progress import upload_display
 from manor.http.client import ACTION_WITHIN_S, Call, Client, ClientError, NoConnection
 from manor.http.pipelining import STOP_ON_FAILURE
-from manor.images.batches import BATCH_BYTES_MAX, BATCH_BYTES_MIN, PIECES_MAX, Range, count_bytes
-from manor.images.releases import Publication
-from manor.images.upload import BegunDelivery, wanted_ranges
+from manor.image_delivery.batches import BATCH_BYTES_MAX, BATCH_BYTES_MIN, PIECES_MAX, Range, count_bytes
+from manor.image_delivery.releases import Publication
+from manor.image_delivery.upload import BegunDelivery, wanted_ranges
 from manor.model.actions import read_result
 from manor.model.responses import NodeInfo, Status
 

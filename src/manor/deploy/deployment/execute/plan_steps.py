@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from manor.deploy.client import changes
-from manor.deploy.deployment.execute.rollback import request_rollback
+from manor.deploy.deployment.execute.rollback_request import request_rollback
 from manor.deploy.deployment.execute.scaling import send_counts, wait_for_images
 from manor.deploy.deployment.execute.updates import (
     announce_update,
@@ -17,7 +17,7 @@ from manor.deploy.deployment.options import ChangeOptions
 from manor.deploy.deployment.plan.review import hazards_of
 from manor.deploy.deployment.plan.steps import Action, Plan, ReleaseStep
 from manor.deploy.deployment.session import Session
-from manor.images.progress import show_step
+from manor.image_delivery.progress import show_step
 
 
 def execute(session: Session, plan: Plan, options: ChangeOptions) -> None:

@@ -10,8 +10,8 @@ from manor.deploy.client.push import report_publication
 from manor.deploy.client.wait import retry
 from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.http.client import Call, Client, Refused
-from manor.images.progress import Display
-from manor.images.releases import Publication, encode_release
+from manor.image_delivery.progress import Display
+from manor.image_delivery.releases import Publication, encode_release
 from manor.model.delivery_errors import NameTaken
 
 NAMES_MAX: Final = 20

@@ -18,7 +18,7 @@ from manor.deploy.client.timeouts import FAST_POLL_S, ROLLED_BACK_WITHIN_S, SETT
 from manor.deploy.client.wait import DeadlineExceeded, Done, Failed, Outcome, WaitFailed, Waiting, to_stderr
 from manor.deploy.deployment.release import BuiltRelease, DeployFailed, Overtaken
 from manor.http.client import Client, Refused
-from manor.images.progress import Display
+from manor.image_delivery.progress import Display
 from manor.model.actions import Action, ActionResult, AllowEmpty, Restart, Revert, StartUpdate, VersionChange
 from manor.model.overtaking import Checked
 from manor.model.responses import Phase, RoleInfo, Update

@@ -20,8 +20,8 @@ from manor.deploy.deployment.release import BuiltRelease, DeployFailed
 from manor.deploy.deployment.upload_progress import describe_image, upload_display
 from manor.deploy.provision.clusters import Cluster
 from manor.http.client import Client
-from manor.images.progress import Display
-from manor.images.rsync import RsyncTransport
+from manor.image_delivery.progress import Display
+from manor.image_delivery.rsync import RsyncTransport
 from manor.model.responses import RoleInfo
 
 COMMIT_WITHIN_S: Final = 900.0  # a node verifies the whole image

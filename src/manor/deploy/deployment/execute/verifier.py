@@ -69,7 +69,7 @@ def report_unverified(session: Session, goals: Sequence[Goal]) -> None:
     say = session.display.say
     for goal in goals:
         if goal.is_rollback and goal.version is not None:
-            from manor.deploy.deployment.execute.rollback import report_abandoned_jobs
+            from manor.deploy.deployment.execute.rollback_request import report_abandoned_jobs
 
             report_abandoned_jobs(session.connection.agent, goal.project, goal.version, session.display)
         if goal.shipped_since is not None:
@@ -85,7 +85,7 @@ def _follow_releases(session: Session, goals: Sequence[Goal]) -> None:
     if not targets:
         return
     from manor.deploy.deployment.execute.follow import follow_releases
-    from manor.deploy.deployment.execute.rollback import report_rollback
+    from manor.deploy.deployment.execute.rollback_request import report_rollback
     from manor.deploy.deployment.execute.shipped_updates import fetch_shipped_notices
 
     began_at = time.monotonic()
@@ -102,7 +102,7 @@ def _check_verdicts(session: Session, goals: Sequence[Goal], *, wait: bool) -> N
     targets = {goal.project: goal.judged for goal in goals if goal.judged is not None}
     if not targets:
         return
-    from manor.deploy.deployment.execute.verdicts import await_verdicts, check_verdicts
+    from manor.deploy.deployment.execute.verdict_wait import await_verdicts, check_verdicts
 
     if wait:
         await_verdicts(session, targets, {goal.project: goal.watch_s for goal in goals if goal.watch_s is not None})

@@ -8,7 +8,7 @@ from manor.deploy.client.wait import retry
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.lithos_files.container import SecretFile
 from manor.http.client import Client, Refused
-from manor.images.releases import equivalent_encodings
+from manor.image_delivery.releases import equivalent_encodings
 from manor.model.release import ReleaseSpec
 from manor.model.responses import RoleInfo
 

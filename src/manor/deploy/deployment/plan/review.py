@@ -19,7 +19,7 @@ from manor.deploy.deployment.queries import fetch_roles
 from manor.deploy.deployment.release import BuiltRelease
 from manor.deploy.deployment.session import Session
 from manor.http.client import Client, ClientError
-from manor.images.progress import end_rows, show_row
+from manor.image_delivery.progress import end_rows, show_row
 from manor.model.schedule_parts import Schedule
 from manor.model.views.services import manual_counts
 

@@ -18,8 +18,8 @@ from manor.deploy.deployment.session import Session
 from manor.deploy.provision.clusters import Cluster
 from manor.host.lithos_files.container_file import read_container
 from manor.http.client import Client
-from manor.images.progress import Display
-from manor.images.source import find_source
+from manor.image_delivery.progress import Display
+from manor.image_delivery.source import find_source
 from manor.model.release import ReleaseSpec
 from manor.model.role_state import Setup
 from manor.vagga.image_store.location import find_store
