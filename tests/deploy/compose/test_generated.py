@@ -1,5 +1,7 @@
 """A container config keeps its bytes from version to version, or an unchanged project would restart."""
 
+import pytest
+
 from tests.deploy.compose.test_compiler import Compiled
 
 PROJECT = """
@@ -74,3 +76,19 @@ def test_the_order_of_keys_and_stated_defaults_are_kept(tmp_path):
     assert compiled.containers["shop-app"].setup[-1].files["/config/service.yaml"] == CONFIG
     assert compiled.role["daemons"] == {"app": {"instances": 1, "networks": ["shop_default"]}}
     assert compiled.role["commands"] == {"job": {"schedule": "1 2 * * *", "timezone": "UTC"}}
+
+
+@pytest.mark.parametrize(("extension", "place"), [("{}", -1), ("{before-deploy: migrate}", 0)])
+def test_canary_steps_keep_their_place_in_the_update(tmp_path, extension, place):
+    service = f"{{image: x, deploy: {{replicas: 2}}, x-manor: {extension}}}"
+    text = f"services: {{app: {service}}}\nx-manor: {{update: {{steps: [{{share: 50%}}], watch: auto}}}}"
+    document = Compiled(tmp_path, text).native.spec.document
+    assert list(document["role"]["update"])[place] == "steps"
+    assert document["role"]["update"]["steps"][-1] == {"share": "50%", "hold": "0s"}
+    assert document["update_watch"] == {"action": "auto"}
+
+
+def test_a_route_keeps_a_stated_default(tmp_path):
+    route = "{domain: a.example, redirect: b.example, redirect-status: 308}"
+    compiled = Compiled(tmp_path, f"services: {{app: {{image: x, x-manor: {{routes: [{route}]}}}}}}")
+    assert compiled.role["daemons"]["app"]["routes"][0]["redirect-status"] == 308

@@ -9,6 +9,7 @@ from manor.deploy.compose.encryption import Encryptor
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.service import Target
+from manor.deploy.compose.steps import ImageConfigStep
 from manor.lithos.instance.secret_arguments import reveal_arguments, store_arguments
 from manor.lithos.validation.secrets import Keys, decrypt_texts
 
@@ -32,10 +33,10 @@ volumes:
         self.warnings = "\n".join(map(str, diagnostics.warnings))
         assert "hunter" not in "".join(self.native.files("default").values())
         steps = self.native.containers["shop-db"].setup
-        self.overrides = [step.value for step in steps if step.tag == "ImageConfig"]
+        self.overrides = [step.options for step in steps if isinstance(step, ImageConfigStep)]
 
     def secrets(self, service="db"):
-        (text,) = self.native.containers[f"shop-{service}"].setup[-1].value.values()
+        (text,) = self.native.containers[f"shop-{service}"].setup[-1].files.values()
         return yaml.load(text, yaml.BaseLoader).get("secret-arguments", {})
 
     def run(self, words):

@@ -11,6 +11,7 @@ from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.secret_files import check_built_image
 from manor.deploy.compose.service import Target
+from manor.deploy.compose.steps import CopyStep
 
 COMPOSE = """
 services:
@@ -65,5 +66,5 @@ def test_a_copy_that_only_the_built_image_shows_is_named_then(tmp_path, last_ste
 def test_an_env_file_in_a_mounted_directory_is_encrypted(tmp_path):
     native, _ = compile_with(tmp_path, "FROM a")
     steps = native.containers["shop-db"].setup
-    assert "!/db.env" in next(step for step in steps if step.tag == "Copy").value["rules"]
-    assert "/conf/db.env: !SecretFile" in steps[-1].value["/config/service.yaml"]
+    assert "!/db.env" in next(step for step in steps if isinstance(step, CopyStep)).rules
+    assert "/conf/db.env: !SecretFile" in steps[-1].files["/config/service.yaml"]

@@ -11,11 +11,12 @@ import pyrage
 
 import manor
 from manor.deploy.compose.generated import GeneratedContainer
-from manor.deploy.compose.yaml_output import Tagged, dump
+from manor.deploy.compose.steps import DockerfileStep
+from manor.deploy.compose.yaml_output import dump
 from manor.deploy.deployment.assemble.build_context import BuildContext
 from manor.image_delivery import build_protocol as protocol
 
-CONTAINERS = {"app": GeneratedContainer([Tagged("Dockerfile", {"path": "Dockerfile", "context": "."})])}
+CONTAINERS = {"app": GeneratedContainer([DockerfileStep(path="Dockerfile", context=".")])}
 LAUNCH = """
 import os, sys
 from pathlib import Path

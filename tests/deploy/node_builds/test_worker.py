@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from manor.deploy.compose.generated import GeneratedContainer
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import DockerfileStep
 from manor.deploy.deployment.assemble.build_context import BuildContext
 from manor.deploy.node_builds.disk import try_lock
 from manor.deploy.node_builds.network import NAME_SERVER, ruleset
@@ -45,7 +45,7 @@ def test_the_logins_are_those_of_the_nodes_architecture(tmp_path, architecture):
     stages = "FROM amd64.test/a AS base-amd64\nFROM arm64.test/a AS base-arm64\n"
     last = "FROM base-${TARGETARCH}\nCOPY --from=tools.$BUILDARCH/a / /\nCOPY --from=files / /\n"
     (tmp_path / "Dockerfile").write_text(stages + last)
-    containers = {"app": GeneratedContainer([Tagged("Dockerfile", {"path": "Dockerfile", "contexts": {"files": "."}})])}
+    containers = {"app": GeneratedContainer([DockerfileStep(path="Dockerfile", context=".", contexts={"files": "."})])}
     context = BuildContext(tmp_path, containers, architecture=architecture)
     assert context.registries == {f"{architecture}.test", f"tools.{architecture}"}
 
@@ -186,7 +186,7 @@ def test_a_build_that_is_cut_off_leaves_no_secret_on_the_cache(tmp_path):
     step = "test -s /run/secrets/token && busybox sync -f / && echo mounted && busybox sleep 600"
     (project / ".env").write_bytes(b"TOKEN=" + secret)
     (project / "Dockerfile").write_text(f"FROM oci:base\nCOPY .env /\nRUN --mount=type=secret,id=token {step}\n")
-    setup = [Tagged("Dockerfile", {"path": "Dockerfile", "secrets": {"token": "token"}})]
+    setup = [DockerfileStep(path="Dockerfile", context=".", secrets={"token": "token"})]
     containers = {"app": GeneratedContainer(setup)}
     with worker(tmp_path) as ask:
         assert "another version" in ask(protocol.Sync({}, protocol.VERSION + 1)).error

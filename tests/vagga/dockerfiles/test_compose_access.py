@@ -9,11 +9,11 @@ import pytest
 
 from manor.config.errors import ManorError
 from manor.deploy.compose.build_access import build_credentials
-from manor.deploy.compose.image_steps import Source, image_sources
 from manor.deploy.compose.images import base_containers, project_root
 from manor.deploy.compose.parser.loader import Selection, load_project
 from manor.deploy.compose.parser.model import Diagnostics
 from manor.deploy.compose.service import Service
+from manor.deploy.compose.steps import Source, image_sources
 from manor.deploy.compose.yaml_output import dump
 from manor.deploy.deployment.assemble.build_context import BuildContext, describe_file
 from manor.vagga.inputs.build_credentials import VARIABLE
@@ -134,7 +134,7 @@ def test_a_dockerfile_may_be_in_lower_case_and_name_its_base_by_architecture(pro
     _, containers, diagnostics = compile_project(project)
     diagnostics.raise_errors()
     [[step]] = (container.setup for container in containers.values())
-    assert step.value["path"] == "app/dockerfile"
+    assert step.path == "app/dockerfile"
     assert image_sources(step, project.root) == [Source("docker://r.test/a", None)]
 
 

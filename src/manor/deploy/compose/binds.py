@@ -19,14 +19,13 @@ from manor.deploy.compose.generated import GeneratedVolume, HostDirectory
 from manor.deploy.compose.git_files import tracked_files
 from manor.deploy.compose.mount_notices import setting_for, setting_for_path
 from manor.deploy.compose.network_mode import is_on_host_network
-from manor.deploy.compose.parser.model import Data
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.private_modes import find_private
 from manor.deploy.compose.secret_files import secret_files
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import is_source_tree
 from manor.deploy.compose.spec import Mount
-from manor.deploy.compose.yaml_output import Tagged, given
+from manor.deploy.compose.steps import CopyStep, EnsureDirStep, GeneratedStep, TextStep
 from manor.host.lithos_files.container import DataVolume, ImagePath, Readonly
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY, TRACKED_SUFFIX, format_tracked
 from manor.model.allowances import Allowances
@@ -87,7 +86,7 @@ class Binds:
         self._encrypt_file = encrypt_file
         self._sources = sources or BindSources(service.project, service.target, root)
         self._copied: dict[Path, str] = {}
-        self.steps: list[Tagged] = []
+        self.steps: list[GeneratedStep] = []
         # These are the mount points of missing directories.
         self.empty: list[str] = []
 
@@ -111,7 +110,7 @@ class Binds:
                 key, f"{shown_path(path)} does not exist, so {mount.target} is empty; create it, or fix the path"
             )
             self.empty.append(mount.target)
-            self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
+            self.steps.append(EnsureDirStep(EMPTY_DIRECTORY))
             yield mount.target, ImagePath(path=EMPTY_DIRECTORY)
         else:
             if mount.bind and mount.bind.propagation.endswith(("shared", "slave")):
@@ -299,16 +298,16 @@ class Binds:
         if source.path in self._copied:
             return self._copied[source.path]
         inside = f"{CONTENT_DIRECTORY}/{len(self._copied)}"
-        copy = {"source": str("/work" / real.relative_to(self._root.resolve()))}
+        work_path = str("/work" / real.relative_to(self._root.resolve()))
         if os.path.isfile(real):
             inside = posixpath.join(inside, source.path.name)
-            self.steps.append(Tagged("Copy", copy | {"path": inside} | self._private(real)))
+            self.steps.append(CopyStep(work_path, inside, attributes=self._private(real)))
         else:
-            self.steps += self._copy_directory(source, copy["source"], inside)
+            self.steps += self._copy_directory(source, work_path, inside)
         self._copied[source.path] = inside
         return inside
 
-    def _copy_directory(self, source: Source, work_path: str, inside: str) -> Iterator[Tagged]:
+    def _copy_directory(self, source: Source, work_path: str, inside: str) -> Iterator[GeneratedStep]:
         """Yield the steps that ship a directory.
 
         Of what is mounted inside it, only the mount point remains, which a read-only mount needs.
@@ -318,23 +317,21 @@ class Binds:
         secrets = [str(file.relative_to(source.path)) for file in self._secrets_inside(source)]
         rules = [*_EVERYTHING, *_NO_SQLITE_JOURNALS, *_NO_DESKTOP_FILES]
         rules += [f"!/{glob.escape(path)}" for path in volumes + secrets]
-        copy = {"source": work_path, "path": inside, "rules": rules, "no-default-rules": True}
-        copy |= self._private(source.path, parse_rules(tuple(rules), with_defaults=False))
+        attributes = self._private(source.path, parse_rules(tuple(rules), with_defaults=False))
         # Nodes read the files of a writable mount from the image's topmost layer.
-        yield Tagged("Copy", copy | {"shared": True} if source.kind is Kind.CONTENT else copy)
-        yield from (Tagged("EnsureDir", f"{inside}/{path}") for path in volumes)
+        shared = source.kind is Kind.CONTENT
+        yield CopyStep(work_path, inside, rules, no_default_rules=True, attributes=attributes, shared=shared)
+        yield from (EnsureDirStep(f"{inside}/{path}") for path in volumes)
         if secrets:
-            yield Tagged("Text", {f"{inside}/{path}": "" for path in secrets})
+            yield TextStep({f"{inside}/{path}": "" for path in secrets})
         tracked = without_desktop_files(tracked_files(source.path)) if source.kind is Kind.SHIPPED else []
         if tracked:
-            yield Tagged("Text", {inside + TRACKED_SUFFIX: format_tracked(tracked)})
+            yield TextStep({inside + TRACKED_SUFFIX: format_tracked(tracked)})
 
-    def _private(self, path: Path, selection: FileFilter | None = None) -> Data:
-        """Return the option of `!Copy` that keeps private files private."""
+    def _private(self, path: Path, selection: FileFilter | None = None) -> dict[str, str]:
+        """Return the `attributes` of `!Copy` that keep private files private."""
         found = find_private(self._service.project, path, selection).items()
-        return given(
-            {"attributes": {escape_path(os.fsencode(name)).decode(): bytes(one).decode() for name, one in found}}
-        )
+        return {escape_path(os.fsencode(name)).decode(): bytes(one).decode() for name, one in found}
 
     def _covered(self, source: Source) -> set[str]:
         """Return the subdirectories that another volume hides wherever this source is mounted, such as node_modules."""

@@ -8,19 +8,22 @@ import re
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.config.errors import ManorError
-from manor.deploy.compose.parser.model import Data, Project
+from manor.deploy.compose.parser.model import Project
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.service import Service
 from manor.deploy.compose.spec import Build
+from manor.deploy.compose.steps import DockerfileStep
 from manor.vagga.inputs.build_credentials import SECRETS_BYTES_MAX, BuildCredentials
 
 IMAGE_CONTEXT: Final = "docker-image://"
 _ID: Final = re.compile(r"\w[\w.-]*")
 
 
-def access_options(service: Service, build: Build, root: Path) -> Data:
-    """Return the options of `!Dockerfile`. They hold the names of credentials, never their values."""
+def with_access(step: DockerfileStep, service: Service, build: Build, root: Path) -> DockerfileStep:
+    """Return the step with its further contexts, and with the names of its credentials, never their values."""
     directories = {}
     images = {}
     for name, source in build.additional_contexts.items():
@@ -28,7 +31,8 @@ def access_options(service: Service, build: Build, root: Path) -> Data:
         if source.startswith(IMAGE_CONTEXT):
             images[name] = source.removeprefix(IMAGE_CONTEXT)
         elif source.startswith("service:"):
-            continue  # see `images.py`
+            # `images.py` adds the builds of other services.
+            continue
         elif not os.path.isabs(source):
             service.error(at, "a remote build context is not supported; clone it into the project")
         elif not os.path.isdir(source):
@@ -40,8 +44,7 @@ def access_options(service: Service, build: Build, root: Path) -> Data:
     for key, targets in (("secrets", secrets), ("ssh", ssh)):
         for target in (target for target in targets if not _ID.fullmatch(target)):
             service.error(("build", key), f"`{target}` is not an id for `--mount`; use letters, digits, `_`, `.`, `-`")
-    options = {"contexts": directories, "image-contexts": images, "secrets": secrets, "ssh": ssh}
-    return {name: value for name, value in options.items() if value}
+    return replace(step, contexts=directories, image_contexts=images, secrets=secrets, ssh=ssh)
 
 
 def build_credentials(project: Project) -> BuildCredentials:

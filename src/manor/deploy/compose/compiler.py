@@ -32,11 +32,12 @@ from manor.deploy.compose.records import daemon_record, image_source, migration_
 from manor.deploy.compose.secret_arguments import SecretArguments, hide_in_backups
 from manor.deploy.compose.secret_files import check_secret_files
 from manor.deploy.compose.service import Service, Target
+from manor.deploy.compose.steps import ContainerStep, CopyStep, ImageConfigStep, TextStep
 from manor.deploy.compose.support import check_keys, check_usage
 from manor.deploy.compose.traefik.labels import has_routers
-from manor.deploy.compose.update_options import add_update_options
+from manor.deploy.compose.update_options import with_update_options
 from manor.deploy.compose.volume_options import declare_replication
-from manor.deploy.compose.yaml_output import Tagged, as_document, dump
+from manor.deploy.compose.yaml_output import dump
 from manor.host.lithos_files.container import SUPPLEMENTARY_GROUPS_MAX, ContainerConfig, DataVolume
 from manor.lithos.validation.results import AnonymousVolume, ConfigIssue
 from manor.model.declaration import Role
@@ -182,8 +183,7 @@ def _declare(
         no_backup=scheduling.volumes_without_backup(project),
         volumes=declare_replication(project, diagnostics),
     )
-    written = {"daemons": {}, "commands": {}, "role": as_document(role)}
-    add_update_options(written, project, diagnostics)
+    written = with_update_options(role, project, diagnostics)
     try:
         _load_generated(written["role"], Role)
     except ConfigError as invalid:
@@ -249,8 +249,8 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     native.volumes.update(mounts.named_volumes)
     _add_config(native, service, replace(own, executable="/"))
     container = f"{native.name}-{service.name}"
-    shared = [step for step in mounts.steps if step.tag == "Copy" and step.value.get("shared")]
-    steps = [Tagged("Container", base), *shared, *(step for step in mounts.steps if step not in shared)]
+    shared = [step for step in mounts.steps if isinstance(step, CopyStep) and step.shared]
+    steps = [ContainerStep(base), *shared, *(step for step in mounts.steps if step not in shared)]
     # A base of the project's own vagga.yaml is not layered.
     native.containers[container] = GeneratedContainer(steps, auto_clean=True, layered=base in native.containers)
     native.labels[container] = service.name
@@ -258,8 +258,7 @@ def _add_service(native: CompiledProject, service: Service, services: dict[str, 
     def add_process(name: str, kind: str, parts: list[ImageConfig], resolved: str, file: str) -> ServiceRecord:
         config = own if name == service.name else common
         text = dump(replace(config, extends=resolved, kind=kind, secret_arguments=secrets.encrypted()))
-        options = dict(option for part in (overrides, *parts) for option in as_document(part).value.items())
-        steps.extend([Tagged("ImageConfig", {"path": resolved} | options), Tagged("Text", {file: text})])
+        steps.extend([ImageConfigStep(resolved, [overrides, *parts]), TextStep({file: text})])
         native.images[name] = container
         return ServiceRecord(config=file, architecture=service.target.restricted_to)
 

@@ -11,10 +11,9 @@ from typing import Final
 import msgspec
 
 from manor.config.errors import ManorError
-from manor.deploy.compose.image_steps import image_sources
 from manor.deploy.compose.pull_policy import tag_period
 from manor.deploy.compose.service import Service
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import BaseStep, DockerfileStep, image_sources
 from manor.host.kernel.files import write_whole
 from manor.vagga.errors import PreparationError
 from manor.vagga.image_store.location import create_compose_store, find_store
@@ -35,7 +34,8 @@ class CurrentTags:
         self._root = root
         self._began = time.time()
         self._lookups: dict[str, _Lookup] = {}
-        with contextlib.suppress(OSError, msgspec.MsgspecError):  # only a cache
+        # The file is only a cache.
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._lookups = msgspec.json.decode((find_store(root) / _FILE).read_bytes(), type=dict[str, _Lookup])
 
     def pull_problem(self, image: str, architecture: str | None = None) -> str | None:
@@ -51,7 +51,7 @@ class CurrentTags:
     def pins(
         self,
         service: Service,
-        step: Tagged,
+        step: BaseStep,
         running: Collection[PulledImage] = (),
         builder_architecture: str | None = None,
     ) -> Iterator[PulledImage]:
@@ -59,7 +59,7 @@ class CurrentTags:
 
         A remembered image that differs from the `running` one may be the older of them, so the registry decides.
         """
-        is_built_by_another = step.tag == "Dockerfile" and service.spec.build is None
+        is_built_by_another = isinstance(step, DockerfileStep) and service.spec.build is None
         if is_built_by_another:
             return
         period = tag_period(service)
@@ -94,6 +94,7 @@ class CurrentTags:
 
         image = retrying_pull(lambda: resolve_tag(reference, architecture))
         self._lookups[f"{reference} {architecture}"] = _Lookup(image, time.time())
-        with contextlib.suppress(PreparationError):  # the build reports a store that it cannot use
+        # The build reports a store that it cannot use.
+        with contextlib.suppress(PreparationError):
             write_whole(create_compose_store(self._root) / _FILE, msgspec.json.encode(self._lookups), mode=0o600)
         return image

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from msgspec import UNSET, Struct, UnsetType
 
 from manor.deploy.compose.spec import Ulimit
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import BaseStep, ContainerStep, GeneratedStep
 from manor.host.lithos_files.container import DataVolume, Hook, ImagePath, Readonly, RootDir
 from manor.model.declaration import Placement, Resources, Step, VolumeOptions
 from manor.vagga.steps.image_overrides import ImageConfig
@@ -17,9 +17,16 @@ from manor.vagga.steps.image_probes import StartRules
 
 
 class GeneratedContainer(Struct, frozen=True):
-    setup: list[Tagged]
+    setup: list[GeneratedStep]
     auto_clean: bool = False
     layered: bool = False
+
+    @property
+    def base(self) -> BaseStep | str:
+        """The step that makes its base image, or the name of the container that it continues."""
+        first = self.setup[0]
+        assert isinstance(first, BaseStep | ContainerStep)
+        return first.container if isinstance(first, ContainerStep) else first
 
 
 class ImageOverrides(ImageConfig, frozen=True, tag="ImageConfig"):
@@ -127,12 +134,26 @@ class CommandEntry(Struct, frozen=True, kw_only=True):
     after: Sequence[str] = ()
 
 
+class ShareStep(Struct, frozen=True):
+    share: str
+    hold: str
+
+
+class WatchEntry(Struct, frozen=True):
+    action: str | None = None
+    seconds: int | None = None
+
+
 class UpdateEntry(Struct, frozen=True, kw_only=True):
-    steps: Sequence[Step] = ()
+    steps: Sequence[Step | ShareStep] = ()
     batch: int | str | None = None
     min_age: float = 0
     up_timeout: int
     on_failure: str = "rollback"
+
+
+class CanaryOnlyUpdate(UpdateEntry, frozen=True):
+    key_order: ClassVar = ("batch", "min_age", "up_timeout", "on_failure", "steps")
 
 
 class RoleEntry(Struct, frozen=True, kw_only=True):

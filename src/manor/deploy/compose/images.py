@@ -7,24 +7,26 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from manor.config.dialect import MIB
 from manor.config.errors import ManorError
 from manor.config.files import decode_text, read_at_most
-from manor.deploy.compose.build_access import access_options
+from manor.deploy.compose.build_access import with_access
 from manor.deploy.compose.generated import GeneratedContainer
-from manor.deploy.compose.image_steps import BUILT_CONTEXTS, DockerfileStep
-from manor.deploy.compose.parser.model import Data, Project
+from manor.deploy.compose.parser.model import Project
 from manor.deploy.compose.parser.resolve import shown_path
 from manor.deploy.compose.pull_policy import refresh_period
 from manor.deploy.compose.service import Service
 from manor.deploy.compose.spec import Build
-from manor.deploy.compose.yaml_output import Tagged, given
+from manor.deploy.compose.steps import DockerfileStep, ImageStep
 from manor.vagga.inputs.dockerfile_syntax import BuildSetting, ParsedDockerfile, find_dockerfile, read_dockerfile
 from manor.vagga.inputs.dockerignore import DockerIgnore
 from manor.vagga.inputs.image_references import short_name, without_ignored_tag
 
 SERVICE_PREFIX: Final = "service:"
-BASE_BUILDS_MAX: Final = 8  # for one image, counting each use
+# This is the limit for one image, counting each use.
+BASE_BUILDS_MAX: Final = 8
 VAGGA_PREFIX: Final = "vagga:"
 LOCAL_TRANSPORTS: Final = ("oci:", "oci-archive:", "docker-archive:")
 
@@ -58,6 +60,8 @@ def base_containers(services: Iterable[Service], root: Path) -> tuple[dict[str, 
             names[service.name] = image.removeprefix(VAGGA_PREFIX)
             continue
         step = _pull(service, image, root) if build is None else _Builds(builders, root).step(source)
+        # `manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config.
+        step.lithos_config = False
         name = names[service.name] = by_step.setdefault(repr(step), f"{service.project.name}-{service.name}-base")
         containers[name] = GeneratedContainer([step], auto_clean=True)
     return containers, names
@@ -105,13 +109,13 @@ class _Builds:
         self._root = root
         self._count = 0
 
-    def step(self, service: Service, dependents: tuple[str, ...] = ()) -> Tagged:
+    def step(self, service: Service, dependents: tuple[str, ...] = ()) -> DockerfileStep:
         build = service.spec.build or service.spec.unused_build
         assert build is not None
-        options = _build_options(service, build, self._root)
+        step = _dockerfile_step(service, build, self._root)
         chain = (*dependents, service.name)
         built = {}
-        for name, base in self._bases(service, build, options).items():
+        for name, base in self._bases(service, build, step).items():
             self._count += 1
             if base.name in chain:
                 service.error(("build",), f"build cycle: {' -> '.join((*chain, base.name))}; use another base image")
@@ -120,18 +124,18 @@ class _Builds:
                 service.error(("build",), f"{problem}; make them stages of one Dockerfile")
             else:
                 built[name] = self.step(base, chain)
-        inherited = {} if dependents else _import_options(service)
-        return Tagged("Dockerfile", given(options | inherited | {BUILT_CONTEXTS: built}))
+        # The outermost step passes its architecture on to the others.
+        return replace(step, architecture=None if dependents else step.architecture, built_contexts=built)
 
-    def _bases(self, service: Service, build: Build, options: Data) -> dict[str, Service]:
+    def _bases(self, service: Service, build: Build, step: DockerfileStep) -> dict[str, Service]:
         contexts = {short_name(name): source for name, source in build.additional_contexts.items()}
         for name, source in build.additional_contexts.items():
             if source.startswith(SERVICE_PREFIX) and source not in self._builders:
                 problem = f"`{source.removeprefix(SERVICE_PREFIX)}` is not an active service with `build`"
                 service.error(("build", "additional_contexts", name), f"{problem}; correct it, or pass `--profile`")
         built = [name for name, source in build.additional_contexts.items() if source.startswith(SERVICE_PREFIX)]
-        step = Tagged("Dockerfile", options | _import_options(service) | {BUILT_CONTEXTS: dict.fromkeys(built)})
-        parsed = DockerfileStep.of(step).parse(self._root)
+        # Only the names of built contexts matter to the parser.
+        parsed = replace(step, built_contexts=dict.fromkeys(built, step)).parse(self._root)
         bases = {}
         for image in parsed.images if parsed else ():
             name = short_name(image.name)
@@ -143,8 +147,9 @@ class _Builds:
         return bases
 
 
-def _pull(service: Service, image: str, root: Path) -> Tagged:
-    refresh_period(service)  # reports an invalid policy
+def _pull(service: Service, image: str, root: Path) -> ImageStep:
+    # This call reports an invalid policy.
+    refresh_period(service)
     _check_inactive_builder(service, "image", image)
     if service.spec.pull_policy == "never" and not image.startswith(LOCAL_TRANSPORTS):
         problem = f"{image} is pulled all the same, unless your Docker engine or the cache has it"
@@ -154,10 +159,10 @@ def _pull(service: Service, image: str, root: Path) -> Tagged:
     if image.startswith(LOCAL_TRANSPORTS):
         transport, _, path = image.partition(":")
         reference = f"{transport}:{os.path.relpath(service.project.directory / path, root)}"
-    return Tagged("Image", given({"reference": reference, **_import_options(service)}))
+    return ImageStep(reference, service.target.architecture)
 
 
-def _build_options(service: Service, build: Build, root: Path) -> Data:
+def _dockerfile_step(service: Service, build: Build, root: Path) -> DockerfileStep:
     inline = build.dockerfile_inline
     if not os.path.isabs(build.context):
         service.error(("build",), "a remote build context is not supported; clone it into the project")
@@ -165,30 +170,24 @@ def _build_options(service: Service, build: Build, root: Path) -> Data:
         service.error(
             ("build",), f"{shown_path(dockerfile_of(build))} does not exist; check `context` and `dockerfile`"
         )
-    options = {
-        "path": None if inline else os.path.relpath(root / dockerfile_of(build), root),
-        "text": inline,
-        "context": os.path.relpath(root / build.context, root),
-        "target": build.target or None,
-        "args": build.args,
-        "rebuild": service.target.run_id if build.no_cache else None,
-    }
-    return options | access_options(service, build, root)
-
-
-def _import_options(service: Service) -> Data:
-    """Return the options that `!Image` and `!Dockerfile` steps share.
-
-    `manor up` runs this image as it is, so it must have no file of manor's. A deployment adds its own config.
-    """
-    return {"architecture": service.target.architecture, "lithos-config": False}
+    step = DockerfileStep(
+        path=None if inline else os.path.relpath(root / dockerfile_of(build), root),
+        text=inline,
+        context=os.path.relpath(root / build.context, root),
+        target=build.target or None,
+        args=build.args,
+        rebuild=service.target.run_id if build.no_cache else None,
+        architecture=service.target.architecture,
+    )
+    return with_access(step, service, build, root)
 
 
 def copies_file(build: Build, name: str) -> bool:
     """Return whether a COPY or ADD would put this file of the build context into the final image."""
     try:
         parsed, ignore = read_build(build)
-    except (OSError, ManorError):  # the build reports it
+    except (OSError, ManorError):
+        # The build reports it.
         return False
     return Path(build.context, name).is_file() and ignore.takes(name, is_directory=False) and parsed.copies_file(name)
 

@@ -25,7 +25,7 @@ from manor.deploy.compose.private_modes import find_private
 from manor.deploy.compose.service import KeyPath, Service
 from manor.deploy.compose.source_trees import BUILD_OUTPUTS, is_source_tree
 from manor.deploy.compose.spec import FILE_MODE, FileSpec, FileUse, Mount
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import EnsureDirStep, GeneratedStep, TextStep
 from manor.host.lithos_files.container import DataVolume, ImagePath, RootDir
 from manor.host.lithos_files.sandbox import OWN_IDS_COUNT
 from manor.image_delivery.attributes import Attributes
@@ -87,7 +87,7 @@ class Mounts:
         # These mount points are treated like the image's VOLUMEs.
         self._anonymous: list[str] = []
         self._encrypted_bytes = 0
-        self.steps: list[Tagged] = []
+        self.steps: list[GeneratedStep] = []
         self.volumes: dict[str, GeneratedVolume] = {"/dev/shm": _tmpfs(service.spec.shm_size or SHM_BYTES)}
         binds = Binds(service, root, self._encrypted_file, sources)
         own_targets = [mount.target for mount in service.spec.volumes]
@@ -167,7 +167,7 @@ class Mounts:
             return VolumePolicy()
         return VolumePolicy(service.name, replicas=replicas)
 
-    def _mount_points_in_source(self) -> Iterator[Tagged]:
+    def _mount_points_in_source(self) -> Iterator[GeneratedStep]:
         """Yield the steps that add mount points to a directory of the image that is mounted read-only over itself."""
         sources = [Path(target) for target, volume in self.volumes.items() if volume == ImagePath(path=target)]
         binds = (mount for mount in self._service.spec.volumes if mount.type == "bind")
@@ -175,7 +175,7 @@ class Mounts:
         for target in sorted({*self.volumes, *self._anonymous}):
             if any(source in Path(target).parents for source in sources):
                 is_file = target in files or isinstance(self.volumes.get(target), EncryptedFile)
-                yield Tagged("Text", {target: ""}) if is_file else Tagged("EnsureDir", target)
+                yield TextStep({target: ""}) if is_file else EnsureDirStep(target)
 
     def _add(self, target: str, volume: GeneratedVolume | None) -> None:
         if volume is not None:
@@ -184,7 +184,7 @@ class Mounts:
     def _mount(self, path: KeyPath, mount: Mount) -> GeneratedVolume | None:
         service = self._service
         if mount.type == "tmpfs" and mount.read_only:
-            self.steps.append(Tagged("EnsureDir", EMPTY_DIRECTORY))
+            self.steps.append(EnsureDirStep(EMPTY_DIRECTORY))
             return ImagePath(path=EMPTY_DIRECTORY)
         if mount.type == "tmpfs":
             return _tmpfs(mount.tmpfs.size, mount.tmpfs.mode)

@@ -6,6 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import Any, Final, get_args
 
+from msgspec.structs import asdict, replace
+
 from manor.config.units import parse_duration
 from manor.deploy.compose.extension import (
     CanaryStep,
@@ -15,8 +17,10 @@ from manor.deploy.compose.extension import (
     VolumeExtension,
     keys_of,
 )
+from manor.deploy.compose.generated import CanaryOnlyUpdate, RoleEntry, ShareStep, WatchEntry
 from manor.deploy.compose.parser.model import Data, Diagnostics, Project
 from manor.deploy.compose.parser.readers import suggest
+from manor.deploy.compose.yaml_output import as_document
 from manor.model.declaration import parse_share
 from manor.model.network.service_map import MAX_WAIT_S_MAX
 from manor.model.release import WATCH_S_MAX, WATCH_S_MIN, WatchAction
@@ -25,8 +29,8 @@ _PATH: Final = ("x-manor", "update")
 _STEP: Final = "{ share: 25%, hold: 2m }"
 
 
-def add_update_options(release: Data, project: Project, diagnostics: Diagnostics) -> None:
-    """Add the top-level `x-manor.update` to a release.
+def with_update_options(role: RoleEntry, project: Project, diagnostics: Diagnostics) -> Data:
+    """Return the document of a release with this role and the top-level `x-manor.update`.
 
     The watch is stored beside `role`, not in it.
     """
@@ -37,17 +41,19 @@ def add_update_options(release: Data, project: Project, diagnostics: Diagnostics
     if extension.get("env", "local") not in ("local", "cluster"):
         diagnostics.error(project.at("x-manor", "env"), "invalid `env`; write `cluster` or `local`")
     options = reader.mapping(extension.get("update"), _PATH, keys_of(UpdateOptions), "{ watch: alert }")
-    if watch := reader.watch(options):
+    release: Data = {"daemons": {}, "commands": {}, "role": role}
+    if (watch := reader.watch(options)) != WatchEntry():
         release["update_watch"] = watch
     if "max-wait" in options:
         release["pause_max_wait"] = reader.max_wait(options["max-wait"])
     if steps := reader.steps(options.get("steps", [])):
-        role = release["role"]
-        role["update"]["steps"] = [*role["update"].get("steps", ()), *steps]
-        if all(daemon.get("instances", 1) in (0, 1) for daemon in role["daemons"].values()):
+        update = role.update if role.update.steps else CanaryOnlyUpdate(**asdict(role.update))
+        release["role"] = replace(role, update=replace(update, steps=[*update.steps, *steps]))
+        if all(daemon.instances in (None, 0, 1) for daemon in role.daemons.values()):
             problem = "a canary needs a service with two or more instances and no volume"
             remedy = "set `deploy.replicas` on one, unless `manor scale` has added some"
             diagnostics.warn(project.at(*_PATH, "steps"), f"{problem}; {remedy}")
+    return dict(as_document(release))
 
 
 class _Reader:
@@ -69,18 +75,18 @@ class _Reader:
             self._error((*path, key), f"unknown key `{key}`; {remedy}")
         return value
 
-    def watch(self, options: Data) -> Data:
-        watch: Data = {}
+    def watch(self, options: Data) -> WatchEntry:
+        action = seconds = None
         if "watch" in options:
             action = str(options["watch"]).lower()
-            watch["action"] = {"false": "off", "true": "auto"}.get(action, action)
-            if watch["action"] not in get_args(WatchAction):
+            action = {"false": "off", "true": "auto"}.get(action, action)
+            if action not in get_args(WatchAction):
                 self._error((*_PATH, "watch"), "invalid `watch`; write `auto`, `rollback`, `alert` or `off`")
         if "watch-for" in options:
-            watch["seconds"] = round(_seconds(options["watch-for"]) or 0)
-            if not WATCH_S_MIN <= watch["seconds"] <= WATCH_S_MAX:
+            seconds = round(_seconds(options["watch-for"]) or 0)
+            if not WATCH_S_MIN <= seconds <= WATCH_S_MAX:
                 self._error((*_PATH, "watch-for"), "invalid `watch-for`; write a duration from `10s` to `1h`")
-        return watch
+        return WatchEntry(action, seconds)
 
     def max_wait(self, written: object) -> int:
         seconds = _seconds(written)
@@ -89,7 +95,7 @@ class _Reader:
             return 0
         return math.ceil(seconds)
 
-    def steps(self, written: Any) -> list[Data]:
+    def steps(self, written: Any) -> list[ShareStep]:
         if not isinstance(written, list) or not all(isinstance(step, dict) for step in written):
             self._error((*_PATH, "steps"), f"not a list of steps; write `steps: [{_STEP}]`")
             return []
@@ -108,7 +114,7 @@ class _Reader:
             elif hold != "manual" and _seconds(hold) is None:
                 self._error((*path, "hold"), "invalid `hold`; write a duration such as `2m`, or `manual`")
             else:
-                steps.append({"share": str(step["share"]), "hold": hold})
+                steps.append(ShareStep(str(step["share"]), hold))
                 reached = share
         return steps
 

@@ -18,28 +18,27 @@ class Tagged(Struct, frozen=True):
     value: Any
 
 
-def given(options: dict[str, Any]) -> dict[str, Any]:
-    """Leave out options that are None or an empty collection."""
-    return {name: value for name, value in options.items() if value not in (None, [], {})}
-
-
 def as_document(value: Any) -> Any:
-    """Return structs as the loader reads them: with dashes and tags, and without options that are default or empty."""
+    """Return structs as the loader reads them: with dashes and tags, and without options that are default or empty.
+
+    A struct's `key_order` names the fields that come first, and `written_as` the attribute that stands for all of it.
+    """
     if isinstance(value, dict):
         return {key: as_document(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [as_document(item) for item in value]
     if isinstance(value, Tagged) or not isinstance(value, Struct):
         return value
+    tag = value.__struct_config__.tag
+    if content := "path" if isinstance(value, ImagePath | Readonly) else getattr(value, "written_as", None):
+        return Tagged(str(tag), getattr(value, content))
     defaults = dict(zip(reversed(value.__struct_fields__), reversed(value.__struct_defaults__), strict=False))
     options = {}
     for name in dict.fromkeys(getattr(value, "key_order", ()) + value.__struct_fields__):
         item, default = getattr(value, name), defaults.get(name, NODEFAULT)
         if default is NODEFAULT or item not in (default, [], {}):
             options[name.replace("_", "-")] = as_document(item)
-    if (tag := value.__struct_config__.tag) is None:
-        return options
-    return Tagged(str(tag), value.path if isinstance(value, ImagePath | Readonly) else options)
+    return options if tag is None else Tagged(str(tag), options)
 
 
 def dump(document: Any) -> str:

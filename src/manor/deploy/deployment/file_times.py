@@ -12,17 +12,17 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import CopyStep, GeneratedStep
 from manor.host.lithos_files.tracked_files import CONTENT_DIRECTORY
 from manor.image_delivery.source import shared_layers
 from manor.vagga.image_store.file_index import read_entries
 from manor.vagga.inputs.path_rules import below_work
 
 
-def mounted_paths(steps: Iterable[Tagged], root: Path) -> dict[str, Path]:
+def mounted_paths(steps: Iterable[GeneratedStep], root: Path) -> dict[str, Path]:
     """Map the paths in an image to the project's paths that a service's build steps copy there."""
-    copies = (step.value for step in steps if step.tag == "Copy")
-    return {copy["path"].lstrip("/"): root / (below_work(copy["source"]) or ".") for copy in copies}
+    copies = (step for step in steps if isinstance(step, CopyStep))
+    return {copy.path.lstrip("/"): root / (below_work(copy.source) or ".") for copy in copies}
 
 
 def mounted_layers(root: Path) -> dict[str, Path]:
@@ -42,6 +42,7 @@ def image_times(image_root: Path, mounted: dict[str, Path]) -> dict[bytes, int]:
     times = {path: entry.time // 10**9 for path, entry in read_entries(image_root.parent / "files").items()}
     for inside, source in mounted.items():
         for path in [path for path in times if path == inside or path.startswith(f"{inside}/")]:
-            with contextlib.suppress(OSError):  # a mount point, or deleted since the build
+            # The path may be a mount point, or deleted since the build.
+            with contextlib.suppress(OSError):
                 times[path] = int(os.lstat(f"{source}{path.removeprefix(inside)}").st_mtime)
     return {os.fsencode(path): time for path, time in times.items()}

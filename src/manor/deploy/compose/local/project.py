@@ -196,7 +196,8 @@ def _outdated(
 ) -> list[Service]:
     """Return the services that are new, changed or exited, or that depend on a changed one with `restart: true`."""
     changed: set[str] = set()
-    for service in (service for service in services if service.name in running.services):  # in dependency order
+    # The services are in dependency order.
+    for service in (service for service in services if service.name in running.services):
         name = service.name
         follows = any(
             dependency.restart and awaited in changed for awaited, dependency in service.spec.depends_on.items()
@@ -214,7 +215,8 @@ def _require_free_ports(services: Sequence[Service], running: Inventory, diagnos
         for port in publish_ports(service, held):
             port.listener.close()
     diagnostics.raise_errors()
-    diagnostics.warnings.clear()  # they come again when the ports are opened
+    # The warnings come again when the ports are opened.
+    diagnostics.warnings.clear()
 
 
 def _stop_replaced(connection: Connection, added: Inventory, staying: Collection[str]) -> None:
@@ -236,7 +238,8 @@ def _stop_whole(run: BackgroundRun, project: Project) -> None:
 
 def _update(run: BackgroundRun, connection: Connection, added: Inventory, selected: Collection[str]) -> int:
     with contextlib.closing(follow_file(run.messages)) as messages:
-        next(messages)  # those of earlier commands
+        # Skip the messages of earlier commands.
+        next(messages)
         with connection.peer:
             channel.call(connection.peer, added)
         return run.await_update(selected, messages)
@@ -255,7 +258,8 @@ def _supervise(inventory: Inventory, images: Images, scratch: Path, background: 
         try:
             return with_network(widest_maps(images), inventory.addresses, inventory.ports, run, inventory.reaches())
         finally:
-            remove_paths(images, images.store.leftovers(recent=True))  # what other users wrote to the roots
+            # Remove what other users wrote to the roots.
+            remove_paths(images, images.store.leftovers(recent=True))
 
 
 def _flush_warnings(diagnostics: Diagnostics) -> None:
@@ -328,7 +332,8 @@ def _select(project: Project, names: Sequence[str], diagnostics: Diagnostics) ->
     services = [known[name] for name in graphlib.TopologicalSorter(graph).static_order()]
     for service in services:
         check_keys(service)
-        for check in (hostname, restart_policy, sysctls):  # before the build
+        # These checks report their errors before the build.
+        for check in (hostname, restart_policy, sysctls):
             check(service)
         for key in filter(service.get, NOT_ENFORCED):
             service.warn(tuple(key.split(".")), f"`{key}` applies on a cluster, but not in `manor up`")
@@ -358,9 +363,9 @@ def _load_images(
     known_errors = len(diagnostics.errors)
     containers, names = base_containers(all_services, root)
     for service in (service for service in services if names[service.name] in containers):
-        step = containers[names[service.name]].setup[0]
-        if tags is not None and (pins := sorted(tags.pins(service, step))):
-            step.value["pins"] = msgspec.to_builtins(pins)
+        step = containers[names[service.name]].base
+        if tags is not None and not isinstance(step, str):
+            step.pins = sorted(tags.pins(service, step))
     if len(diagnostics.errors) > known_errors:
         diagnostics.raise_errors()
     os.chdir(root)
@@ -399,11 +404,13 @@ def _plan(
 
     def plan(config: RuntimeConfig) -> CommandPlan:
         planned = Planner(images, service.name, command, image_config=config).plan()
-        planned["weakest"] = {"HOSTNAME": _hostname(service), **planned["weakest"]}  # the image's variables win
+        # The image's variables win.
+        planned["weakest"] = {"HOSTNAME": _hostname(service), **planned["weakest"]}
         planned["container"].update({"group": "own", "namespaces": ("uts",), "hostname": _hostname(service)})
         planned["container"].update({"pid_1": True, "sysctls": parameters})
         if planned["container"]["capabilities"]:
-            planned["container"]["capabilities"] |= capability_mask(["NET_RAW"])  # its network is its own
+            # Its network is its own.
+            planned["container"]["capabilities"] |= capability_mask(["NET_RAW"])
         if any(hook.user for hook in (*hooks.post_start, *hooks.pre_stop)):
             planned["container"]["exec_root"] = USUAL_CAPABILITIES
         for path in planned["in_use"]:

@@ -14,7 +14,7 @@ from typing import Final
 from manor.config.errors import ManorError
 from manor.config.files import decode_text
 from manor.deploy.compose.generated import GeneratedContainer
-from manor.deploy.compose.image_steps import DockerfileStep, image_sources
+from manor.deploy.compose.steps import BaseStep, ContainerStep, CopyStep, DockerfileStep, image_sources
 from manor.image_delivery.build_protocol import File
 from manor.image_delivery.layers import LAYER_FILE
 from manor.vagga.inputs.context_modes import kept_mode
@@ -69,16 +69,16 @@ class BuildContext:
         self.modes: dict[str, int] = {}
         self.registries: set[str] = set()
         for step in (step for container in containers.values() for step in container.setup):
-            for source in image_sources(step, root, architecture) if step.tag in ("Image", "Dockerfile") else ():
+            for source in image_sources(step, root, architecture) if isinstance(step, BaseStep) else ():
                 self._add_image(source.reference)
-            if step.tag == "Dockerfile":
-                for dockerfile in DockerfileStep.of(step).with_dependencies():
+            if isinstance(step, DockerfileStep):
+                for dockerfile in step.with_dependencies():
                     self._add_dockerfile(dockerfile, dockerfile.parse(root, architecture))
-            elif step.tag == "Copy":
-                rules = parse_rules(tuple(step.value.get("rules", ())), with_defaults=False)
-                self._add_tree(below_work(step.value["source"]) or ".", rules)
-            elif step.tag == "Container" and step.value not in containers:
-                raise ManorError(f"`vagga:{step.value}` cannot be built on a node; deploy from a Linux computer")
+            elif isinstance(step, CopyStep):
+                rules = parse_rules(tuple(step.rules), with_defaults=False)
+                self._add_tree(below_work(step.source) or ".", rules)
+            elif isinstance(step, ContainerStep) and step.container not in containers:
+                raise ManorError(f"`vagga:{step.container}` cannot be built on a node; deploy from a Linux computer")
         self.private_files: dict[str, bytes] = {}
         for path in {os.path.relpath(os.path.realpath(file), root.resolve()) for file in private} & self.files.keys():
             if self.files[path].kind in "fx":

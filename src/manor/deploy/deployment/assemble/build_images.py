@@ -17,6 +17,7 @@ from typing import Final
 
 from manor.config.findings import warning_line
 from manor.deploy.compose.generated import GeneratedContainer
+from manor.deploy.compose.steps import DockerfileStep, ImageStep
 from manor.deploy.deployment.assemble.build_progress import BuildProgress
 from manor.deploy.deployment.manifest import ProjectRole
 from manor.deploy.deployment.options import DeployOptions
@@ -32,7 +33,8 @@ from manor.vagga.standby import run_in_standby
 
 BUILD_TIMEOUT_S: Final = 3600.0
 LAST_LINES: Final = 20
-UP_TO_DATE_WITHIN_S: Final = 0.5  # if vagga takes longer, it is probably building
+# If vagga takes longer, it is probably building.
+UP_TO_DATE_WITHIN_S: Final = 0.5
 
 _LATER_STEPS: Final = (
     "deployment.plan.planner",
@@ -44,7 +46,8 @@ _LATER_STEPS: Final = (
     "client.failed_requests",
     "client.killed_servers",
 )
-_REPEATED_NAME: Final = re.compile(r"^\[([^\]]+)\] (?:vagga: )?(?=\1[ .:])")  # the prefix of parallel builds
+# This matches the prefix of parallel builds.
+_REPEATED_NAME: Final = re.compile(r"^\[([^\]]+)\] (?:vagga: )?(?=\1[ .:])")
 _BUILDER: Final = re.compile(r"(?:vagga|manor): (?:building|pulling \S+) with (docker|buildah)$")
 # buildah's layer ids, and the instructions that vagga adds to a Dockerfile or renames.
 _BOOKKEEPING: Final = re.compile(r"(\[[^\]]+\] )*(--> (Using cache )?[0-9a-f]+$|STEP \d+/\d+: (ARG |FROM localhost/))")
@@ -95,11 +98,11 @@ def needs_node(containers: Mapping[str, GeneratedContainer], option: str | None 
     if builder in LOCAL_BUILDERS and sys.platform != "linux":
         setting = f"--builder {builder}" if option else f"{VARIABLE}={builder}"
         raise DeployFailed(f"`{setting}` works only on Linux; leave it out to build on a node")
-    steps = {container.setup[0].tag for container in containers.values()}
+    steps = {type(container.base) for container in containers.values()}
     programs: tuple[str, ...] = ()
-    if "Dockerfile" in steps:
+    if DockerfileStep in steps:
         programs = ("buildah", "skopeo")
-    elif "Image" in steps:
+    elif ImageStep in steps:
         programs = ("skopeo",)
     return builds_on_node(builder, programs)
 
@@ -182,11 +185,13 @@ def running_build(
         process.wait(BUILD_TIMEOUT_S)
 
     relaying = threading.Thread(target=relay, name="vagga-output")
-    relaying.start()  # Python waits for it at exit
+    # Python waits for it at exit.
+    relaying.start()
     assert process.stdout is not None
     with process.stdout, output.progress.running():
         yield not select.select([process.stdout], [], [], UP_TO_DATE_WITHIN_S)[0]
-        names = list(itertools.islice(process.stdout, len(containers)))  # one line for each finished image
+        # vagga prints one line for each finished image.
+        names = list(itertools.islice(process.stdout, len(containers)))
         if len(names) < len(containers):
             relaying.join()
             raise DeployFailed("\n    ".join(["the build failed:", *output.last_lines]))

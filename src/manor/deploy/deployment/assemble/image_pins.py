@@ -18,17 +18,18 @@ from msgspec.structs import replace
 from manor.config.errors import ManorError
 from manor.deploy.compose.compiler import CompiledProject
 from manor.deploy.compose.current_tags import CurrentTags
-from manor.deploy.compose.image_steps import image_sources
 from manor.deploy.compose.service import Service
-from manor.deploy.compose.yaml_output import Tagged
+from manor.deploy.compose.steps import BaseStep, image_sources
 from manor.deploy.deployment.release import BuiltRelease
 from manor.host.kernel.files import write_whole
 from manor.model.release import ReleaseSpec
 from manor.vagga.inputs.image_digests import PulledImage, read_pulled
 
-DIGESTS_KEY: Final = "image_digests"  # of a daemon or command in a release
+# This is a key of a daemon or command in a release.
+DIGESTS_KEY: Final = "image_digests"
 
-_ByTag = dict[tuple[str, str], PulledImage]  # by `PulledImage.key`
+# The keys are those of `PulledImage.key`.
+_ByTag = dict[tuple[str, str], PulledImage]
 
 
 class ImagePins:
@@ -40,7 +41,7 @@ class ImagePins:
         self._builder_architecture = builder_architecture
         self._native = native
         self._cache = cache
-        bases = {process: native.containers[name].setup[0].value for process, name in native.images.items()}
+        bases = {process: str(native.containers[name].base) for process, name in native.images.items()}
         self._base_of = {process: base for process, base in bases.items() if base in native.containers}
         self._references = {
             base: {source.reference for source in image_sources(self._step(base), native.root, builder_architecture)}
@@ -48,7 +49,8 @@ class ImagePins:
         }
         recorded = _recorded(earlier)
         self._wanted = {base: self._choose(base, recorded) for base in self._references}
-        self._unpinned: dict[str, list[PulledImage]] = {}  # what the last build got without a pin
+        # These are the images that the last build got without a pin.
+        self._unpinned: dict[str, list[PulledImage]] = {}
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._unpinned = msgspec.json.decode(cache.read_bytes(), type=dict[str, list[PulledImage]])
         self._followed: set[str] = set()
@@ -77,7 +79,7 @@ class ImagePins:
         for base, applied in self._applied.items():
             applied |= self._needed(base)
             if applied:
-                self._step(base).value["pins"] = msgspec.to_builtins(sorted(applied.values()))
+                self._step(base).pins = sorted(applied.values())
 
     @property
     def pinned_names(self) -> list[str]:
@@ -92,7 +94,8 @@ class ImagePins:
             assert root is not None
             built = [image for image in read_pulled(root.parent) if image.reference in self._references[base]]
             unpinned[base] = [image for image in built if image.key not in self._applied[base]]
-            if built:  # the cluster's records stay as they are, because Docker and skopeo name other digests
+            # The cluster's records stay as they are, because Docker and skopeo name other digests.
+            if built:
                 digests = [self._wanted[base].get(image.key, image) for image in built]
                 services[name] = replace(services[name], image_digests=msgspec.to_builtins(digests))
             untracked = self._references[base] - {image.reference for image in built}
@@ -103,8 +106,9 @@ class ImagePins:
         moved = sorted({pin.name for base in self._wanted for pin in self._needed(base).values()})
         return release.with_spec(release.spec.map_services(lambda name, _: services[name])), moved
 
-    def _step(self, base: str) -> Tagged:
-        step: Tagged = self._native.containers[base].setup[0]
+    def _step(self, base: str) -> BaseStep:
+        step = self._native.containers[base].base
+        assert not isinstance(step, str)
         return step
 
     def _choose(self, base: str, recorded: Mapping[str, list[PulledImage]]) -> _ByTag:

@@ -15,7 +15,7 @@ import msgspec
 
 from manor.config.errors import ManorError
 from manor.deploy.compose.generated import GeneratedContainer
-from manor.deploy.compose.image_steps import DockerfileStep
+from manor.deploy.compose.steps import DockerfileStep, ImageStep
 from manor.host.kernel.files import write_whole
 from manor.vagga.image_store.platforms import skopeo_options
 from manor.vagga.image_store.runtime_config import RuntimeConfig
@@ -28,7 +28,8 @@ THREADS_MAX: Final = 8
 class _Recipe(NamedTuple):
     """What a container's VOLUMEs come from."""
 
-    base: str | None = None  # an image reference
+    # This is an image reference.
+    base: str | None = None
     architecture: str | None = None
     added: frozenset[str] = frozenset()
 
@@ -57,14 +58,15 @@ def find_image_volumes(
 
 
 def _recipe(containers: Mapping[str, GeneratedContainer], name: str, root: Path) -> _Recipe:
-    if name not in containers:  # it is in the project's own vagga.yaml
+    # Any other container is in the project's own vagga.yaml.
+    if name not in containers:
         return _Recipe()
-    step = containers[name].setup[0]
-    if step.tag == "Container":
-        return _recipe(containers, step.value, root)
-    if step.tag == "Image":
-        return _Recipe(step.value["reference"], step.value.get("architecture"))
-    return _dockerfile_recipe(DockerfileStep.of(step), root)
+    step = containers[name].base
+    if isinstance(step, str):
+        return _recipe(containers, step, root)
+    if isinstance(step, ImageStep):
+        return _Recipe(step.reference, step.architecture)
+    return _dockerfile_recipe(step, root)
 
 
 def _dockerfile_recipe(step: DockerfileStep, root: Path) -> _Recipe:
@@ -76,7 +78,7 @@ def _dockerfile_recipe(step: DockerfileStep, root: Path) -> _Recipe:
         return _Recipe(added=frozenset(added))
     architecture = base.architecture or step.architecture
     if built := step.built_contexts.get(base.name):
-        below = _dockerfile_recipe(DockerfileStep.of(built, architecture), root)
+        below = _dockerfile_recipe(msgspec.structs.replace(built, architecture=architecture), root)
         return below._replace(added=below.added | added)
     name = step.image_contexts.get(base.name, base.name)
     return _Recipe(image_reference(name), architecture, frozenset(added))

@@ -22,7 +22,8 @@ import pyrage
 
 from manor.deploy.client.spread import Spread
 from manor.deploy.compose.secret_files import private_files
-from manor.deploy.compose.yaml_output import Tagged, dump
+from manor.deploy.compose.steps import BaseStep, GeneratedStep
+from manor.deploy.compose.yaml_output import dump
 from manor.deploy.deployment.assemble.build_context import IMAGE_FILES, BuildContext
 from manor.deploy.deployment.assemble.build_images import LAST_LINES, BuildOutput
 from manor.deploy.deployment.assemble.compilation import ARCHITECTURES, Compilation
@@ -113,7 +114,8 @@ class NodeBuild:
     def close(self) -> None:
         if not self._closed.is_set():
             self._closed.set()
-            with contextlib.suppress(ClientError):  # the lease ends it
+            # If this fails, the lease ends the build.
+            with contextlib.suppress(ClientError):
                 replace(self._agent, answer_within_s=5.0).send("POST", f"{self._path}/close{self._query}", {}, object)
 
     def build(self, role: ProjectRole, *, refresh: bool) -> ProjectRole:
@@ -162,13 +164,13 @@ class NodeBuild:
             if Spread(self._agent, display, image, others, self._node).run("all", SPREAD_WITHIN_S):
                 raise DeployFailed(f"{release.name}: the image {name} was not delivered everywhere")
 
-    def _step_for_node(self, step: Tagged) -> Tagged:
+    def _step_for_node(self, step: GeneratedStep) -> GeneratedStep:
         """Return a build step without the node's own `architecture`.
 
         Only a client of another architecture names the node's. All clients must get the same cache keys.
         """
-        if step.tag in ("Image", "Dockerfile") and step.value.get("architecture") == self._architecture:
-            return Tagged(step.tag, {key: value for key, value in step.value.items() if key != "architecture"})
+        if isinstance(step, BaseStep) and step.architecture == self._architecture:
+            return msgspec.structs.replace(step, architecture=None)
         return step
 
     def _upload(self, context: BuildContext, copies: Path) -> protocol.Reply:
@@ -208,7 +210,8 @@ class NodeBuild:
         roots = {name: self._describe(name, directory) for name in names}
         layers = {layer for root in roots.values() for layer in shared_layers(root)}
         for layer in layers:
-            if not (directory / layer / IMAGE_FILES[-1]).exists():  # the file list of a base has megabytes
+            # The file list of a base has megabytes.
+            if not (directory / layer / IMAGE_FILES[-1]).exists():
                 self._describe(layer, directory)
         current = {*roots, *layers}
         for earlier in directory.glob("*"):

@@ -22,7 +22,7 @@ def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) 
     for name, service in project.spec.services.items():
         if name not in native.images:
             continue
-        base = native.containers[native.images[name]].setup[0].value
+        base = str(native.containers[native.images[name]].base)
         root = (find_store(native.root) / base).resolve()
         if not root.is_dir():
             continue
@@ -32,5 +32,6 @@ def check_accounts(project: Project, native: CompiledProject, vagga_file: Path) 
             try:
                 find_account(root, account, in_layers)
             except UnknownAccount as error:
-                if is_up_to_date(native.root, vagga_file, base):  # or else the step that adds it may have failed
+                # In an outdated image, the step that adds the account may have failed.
+                if is_up_to_date(native.root, vagga_file, base):
                     yield Finding(Severity.ERROR, f"{project.at('services', name, key)}: {name}: {visible(str(error))}")
