@@ -17,9 +17,12 @@ from manor.http.trust.errors import BadSignature
 from manor.http.trust.requests import SCHEME, RequestVerifier
 from manor.http.trust.tokens import PERMISSIONS, Identity, Tokens
 
-EVERYBODY: Final = Identity("anonymous", "admin")  # when there is no token file
-ON_BEHALF_OF: Final = "Manor-For"  # `NAME;ROLE;PATTERN PATTERN`: the user of a forwarded request; signed
-THIS_MACHINE: Final = Identity("local", "viewer")  # any local user, or a container on the host's network
+# Every caller has this identity when there is no token file.
+EVERYBODY: Final = Identity("anonymous", "admin")
+# This signed header names the user of a forwarded request, as `NAME;ROLE;PATTERN PATTERN`.
+ON_BEHALF_OF: Final = "Manor-For"
+# This identity stands for any local user, or a container on the host's network.
+THIS_MACHINE: Final = Identity("local", "viewer")
 
 ReadBody = Callable[[], Awaitable[bytes]]
 
@@ -73,10 +76,12 @@ class Authenticator:
 
     def check(self, identity: Identity | None, access: str) -> None:
         """401 if the caller is not authenticated, 403 if its role lacks the permission."""
+        # A standalone node may run without authentication.
         if access == "c" and self.tokens is None and self.verifier is None:
-            return  # a standalone node without authentication
+            return
         if identity is THIS_MACHINE and "v" not in access:
-            identity = None  # 401, not 403: it showed no credentials
+            # The caller showed no credentials, so the response is 401 rather than 403.
+            identity = None
         check_permission(identity, access)
 
     async def _identify(self, request: IncomingRequest, read_body: ReadBody) -> Identity | None:

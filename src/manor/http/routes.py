@@ -40,10 +40,12 @@ class Route:
     handler: Handler
     access: str = "v"
     body_bytes_max: int | None = None
-    json_body: bool = True  # false: the body is bytes, whatever its content type
+    # Without `json_body`, the body is read as bytes, whatever its content type.
+    json_body: bool = True
     blocking: bool = False
     changes: bool = True
-    audited: bool = True  # false: a change that is left out of the audit log
+    # Without `audited`, a change is left out of the audit log.
+    audited: bool = True
     scope: Callable[[Request], None] | None = None
 
     def __post_init__(self) -> None:

@@ -74,7 +74,8 @@ RETRY_S: Final = 2.0
 UPGRADE_WITHIN_S: Final = 10.0
 OPEN_WITHIN_S: Final = 10.0
 _RELOAD_WITHIN_S: Final = 5.0
-RETIRED_VERSIONS_MAX: Final = 30  # a process cannot drop series, so it is replaced when it has this many old labels
+# A process cannot drop metric series, so it is replaced when it has this many old version labels.
+RETIRED_VERSIONS_MAX: Final = 30
 _SETTLED_S: Final = 90.0
 _MAKE_PLACEHOLDER: Final = "from manor.verwalter.certificates import pem; print(pem.self_signed_placeholder())"
 
@@ -110,7 +111,8 @@ def main() -> int:
     offer_relay(directory)
     versions = dict[str, str]()
     labels = VersionLabels()
-    with contextlib.suppress(OSError, msgspec.MsgspecError):  # reported below
+    # The loop below reports a plan that cannot be read.
+    with contextlib.suppress(OSError, msgspec.MsgspecError):
         versions |= _read_plan(plan_file).versions
     access_log = AccessLog(Path(os.environ["ACCESS_LOG_DIR"])) if "ACCESS_LOG_DIR" in os.environ else None
     if access_log is not None:
@@ -175,11 +177,13 @@ def main() -> int:
                 write_whole(directory / STATUS_FILE, msgspec.json.encode([fault.text for fault in problems]))
             elif failures.counts != status.failed_requests:
                 status = msgspec.structs.replace(status, failed_requests=failures.counts)
-                with contextlib.suppress(OSError):  # nginx must keep serving
+                # nginx must keep serving even if the status cannot be written.
+                with contextlib.suppress(OSError):
                     write_whole(directory / SERVING_FILE, msgspec.json.encode(status))
             if time.monotonic() >= labels.replace_at:
                 labels.replace_at = float("inf")
-                with contextlib.suppress(OSError):  # the next plan causes another attempt
+                # If the replacement fails, the next plan causes another attempt.
+                with contextlib.suppress(OSError):
                     subprocess.run([sys.executable, "-Im", __spec__.name, *sys.argv[1:3], str(os.getpid())])
             time.sleep(POLL_INTERVAL_S)
             if schemes.poll():
@@ -196,12 +200,15 @@ def _replace_runner(pid: int, directory: Path) -> bool:
     old, parent = pidfds.open_pidfd(pid), pidfds.open_pidfd(os.getpid())
     if os.fork():
         return False
-    pidfds.wait_readable(parent)  # now a child of systemd, which can wait for it
+    # Once its parent has exited, this process is a child of systemd, which can wait for it.
+    pidfds.wait_readable(parent)
     with locked_directory(directory):
-        if pidfds.wait_readable(old, 0):  # a concurrent reload was faster
+        # If the old runner has exited, a concurrent reload has already replaced it.
+        if pidfds.wait_readable(old, 0):
             return False
         notify(f"MAINPID={os.getpid()}")
-        pidfds.send_signal(old, signal.SIGKILL)  # on SIGTERM it would stop nginx
+        # SIGTERM would make the old runner stop nginx.
+        pidfds.send_signal(old, signal.SIGKILL)
         pidfds.wait_readable(old)
     for file in Path(os.environ["PROMETHEUS_MULTIPROC_DIR"]).glob("*.db"):
         file.unlink()
@@ -214,14 +221,20 @@ class Nginx:
     def __init__(self, directory: Path, files: RequestFiles | None = None) -> None:
         self._directory = directory
         self._files = files
-        self._master: int | None = None  # a pidfd
+        # This is a pidfd of nginx's master process.
+        self._master: int | None = None
         self._config = ""
         self._bound: set[Listener] = set()
-        self._opening: set[Listener] = set()  # in nginx.conf, but not yet seen open
-        self._ports: list[IngressPort] | None = None  # as last written for lithos
-        self._half_taken: set[Listener] = set()  # another program has the port on IPv6
-        self._old_workers: set[str] = set()  # from before the last reload, and still accepting when last seen
-        self.is_reloaded = True  # false if it is not known that new connections get the present configuration
+        # These listeners are in nginx.conf, but have not been seen open yet.
+        self._opening: set[Listener] = set()
+        # These are the ports that were last written for lithos.
+        self._ports: list[IngressPort] | None = None
+        # Another program holds the ports of these listeners on IPv6.
+        self._half_taken: set[Listener] = set()
+        # These workers predate the last reload, and still accepted connections when last seen.
+        self._old_workers: set[str] = set()
+        # This is true while new connections are known to get the current configuration.
+        self.is_reloaded = True
 
     @property
     def has_exited(self) -> bool:
@@ -275,7 +288,8 @@ class Nginx:
         available, files = self._available_listeners(plan, problems), self._write_certificates(plan, problems)
         for name, text in location_files(plan).items():
             write_whole(self._directory / name, text.encode(), mode=0o600)
-            if os.geteuid() == 0:  # nginx then runs its workers as nobody
+            # When root starts nginx, its workers run as nobody.
+            if os.geteuid() == 0:
                 shutil.chown(self._directory / name, "nobody")
         config_of = partial(
             render, available=available, certificate_files=files, prefix=self._directory, files=self._files
@@ -289,7 +303,8 @@ class Nginx:
             text = f"nginx rejects the routes of {', '.join(roles)}, which are not served: {rejection}"
             problems.append(IngressFault(text, roles=list(roles)))
         if config != self._config:
-            with locked_directory(self._directory):  # a successor takes nginx.conf for what nginx runs
+            # The lock makes both steps one, because the next runner assumes that nginx runs nginx.conf.
+            with locked_directory(self._directory):
                 (self._directory / "next.conf").rename(self._directory / "nginx.conf")
                 self._start_or_reload()
             for path in [*self._directory.glob("*.pem"), *self._directory.glob(f"{FILE_PREFIX}*")]:
@@ -323,7 +338,8 @@ class Nginx:
         checked = subprocess.run([*self._command("next.conf"), "-tq"], capture_output=True, text=True)
         if checked.returncode == 0:
             return None
-        errors = re.findall(r"(?m)^[^\[\n]*\[emerg\] (?:\d+#\d+: )?(.*)", checked.stderr)  # warnings may come first
+        # Warnings may precede the error in the output.
+        errors = re.findall(r"(?m)^[^\[\n]*\[emerg\] (?:\d+#\d+: )?(.*)", checked.stderr)
         reason = " ".join((errors[0] if errors else checked.stderr).split())
         if len(reason) > 400:
             return f"{reason[:200]}...{reason[-200:]}"
@@ -344,7 +360,8 @@ class Nginx:
         for leftover in [self._directory / "nginx.pid", *self._directory.glob(f"{SOCKET_PREFIX}*")]:
             leftover.unlink(missing_ok=True)
         self._master = pidfds.open_pidfd(os.posix_spawn(NGINX, self._command("nginx.conf"), {}))
-        while not self.has_exited and self._read_pid() is None:  # until then, SIGHUP would kill it
+        # SIGHUP would kill nginx until it has written its pid file.
+        while not self.has_exited and self._read_pid() is None:
             time.sleep(0.01)
 
     def _reload(self, master: int) -> bool:
@@ -364,7 +381,8 @@ class Nginx:
                     _try_to_bind(listener)
                 available.add(listener)
             except OSError as error:
-                if listener.address != "::" or error.errno == errno.EADDRINUSE:  # otherwise there is no IPv6
+                # On `::`, any error but EADDRINUSE means that the node has no IPv6.
+                if listener.address != "::" or error.errno == errno.EADDRINUSE:
                     self._half_taken.add(listener._replace(address="0.0.0.0"))
                     remedy = "stop the program that uses it, or publish another"
                     text = f"{route.service}: cannot open port {listener.port}: {error.strerror}; {remedy}"
@@ -441,7 +459,8 @@ def _not_open(listeners: set[Listener]) -> set[Listener]:
 
 
 def _certificate_problem(path: Path) -> str | None:
-    import ssl  # an ingress without certificates does not need its memory
+    # The import is deferred to save memory in an ingress without certificates.
+    import ssl
 
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(path, password="")

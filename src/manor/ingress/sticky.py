@@ -37,5 +37,6 @@ def cookie_variables(variable: str, service: str, cookie: StickyCookie, addresse
     yield f"map ${variable}_sent ${variable}_upstream {{ {suffixes}default -new; }}"
     yield f'map $upstream_addr$upstream_http_manor_instance ${variable}_last {{ "~([0-9.]+):[0-9]+$" $1; }}'
     yield f"map ${variable}_last ${variable}_served {{ {positions}}}"
-    is_unchanged = r'"~^([0-9]*) (\1)?$"'  # or no instance's IP has served it
+    # The cookie stays as it is if the same instance served the request, or none did.
+    is_unchanged = r'"~^([0-9]*) (\1)?$"'
     yield f'map "${variable}_sent ${variable}_served" ${variable}_cookie {{ {is_unchanged} ""; default "{header}"; }}'

@@ -44,7 +44,8 @@ def _listen(directory: Path) -> socket.socket | None:
         path.unlink(missing_ok=True)
         listener.bind(str(path))
         path.chmod(0o600)
-        if os.geteuid() == 0:  # nginx then runs its workers as nobody
+        # When root starts nginx, its workers run as nobody.
+        if os.geteuid() == 0:
             shutil.chown(path, "nobody")
         listener.listen(4096)
         path.rename(directory / SOCKET_FILE)

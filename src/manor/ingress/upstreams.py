@@ -14,7 +14,8 @@ from manor.ingress.upload_socket import INSTANCE_HEADER, TARGET_HEADER
 from manor.model.ingress.failures import Cause
 from manor.model.ingress.sticky_cookie import StickyCookie
 
-TRIES: Final = 8  # each connection to a virtual IP picks an instance at random
+# Several tries are needed, because each connection to a virtual IP picks an instance at random.
+TRIES: Final = 8
 RETRY_WITHIN_S: Final = 10
 # Reused connections end well within the drain delay. A server may close one at any moment, without notice. So they
 # carry only the requests that nginx can then repeat: those that change nothing and have no body.
@@ -90,7 +91,8 @@ def _set_headers(extra: Mapping[str, str]) -> str:
 
 
 def _upstream(name: str, listed: str) -> Iterator[str]:
-    for pool in (name, f"{name}-grpc"):  # HTTP/1.1 and HTTP/2 cannot share idle connections
+    # HTTP/1.1 and HTTP/2 cannot share idle connections.
+    for pool in (name, f"{name}-grpc"):
         yield f"upstream {pool} {{ {listed}{_KEEPALIVE} }}"
     yield f"upstream {name}-once {{ {listed}}}"
 
@@ -116,13 +118,15 @@ class Upstreams:
         self._sticky_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._both_upstreams: dict[tuple[str, int, str | None], str] = {}
         self._address_upstreams: dict[tuple[str, int, str | None], str] = {}
-        self._cookies: dict[tuple[str, StickyCookie], str] = {}  # the prefixes of their variables
+        # Each value is the prefix of that cookie's nginx variables.
+        self._cookies: dict[tuple[str, StickyCookie], str] = {}
         self._log_formats: dict[str, str] = {}
 
     def log(self, service: str) -> str:
         """Return the directive that counts and logs a block's requests as those of `service`."""
         name = self._log_formats.setdefault(service, f"service{len(self._log_formats)}")
-        return f"access_log requests {name} buffer=4k flush=1s;"  # a pipe keeps writes of this size whole
+        # Writes to a pipe are atomic up to 4 KiB.
+        return f"access_log requests {name} buffer=4k flush=1s;"
 
     def forward(
         self,

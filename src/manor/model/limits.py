@@ -11,8 +11,10 @@ TOO_MANY_NODES: Final = (
 )
 # A follower may download a schedule, report and compare releases at once, and keeps those connections open.
 INCOMING_CONNECTIONS_MAX: Final = 3 * NODES_MAX + 500
-OPEN_FILES: Final = 8_192  # also for the leader's own connections to every follower
-SCHEDULE_AWAITED_S: Final = 90.0  # then a booting node starts what needs no leader's consent
+# This limit also covers the leader's own connections to every follower.
+OPEN_FILES: Final = 8_192
+# After this long without a schedule, a booting node starts whatever needs no consent from a leader.
+SCHEDULE_AWAITED_S: Final = 90.0
 # A node that is unreachable or behind for longer than this has failed.
 RESTART_WITHIN_S: Final = 60.0
 

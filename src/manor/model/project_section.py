@@ -8,13 +8,15 @@ from typing import Any, Final, Literal
 import msgspec
 
 PROJECT_KEY: Final = "project"
-FILES: Final = "files"  # they come with the release
-DATA: Final = "data"  # it stays on the node
+# A mount holds either files, which come with the release, or data, which stays on the node.
+FILES: Final = "files"
+DATA: Final = "data"
 
 
 class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
     total: int
-    untracked: int  # by git
+    # This counts the files that git does not track.
+    untracked: int
 
 
 class MountRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -47,10 +49,13 @@ class ProjectSection(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     name: str
     kind: Literal["compose"]
     mounts: list[MountRecord] = []
-    host_network: list[str] = []  # the services with `network_mode: host`
-    host_gateway: list[str] = []  # those with `host-gateway` in `extra_hosts`
-    data_variable: str = ""  # the name of a variable that suggests a database or queue
-    asset_hints: list[str] = []  # the services for which a deployment has suggested `x-manor.assets`
+    # These two list the services with `network_mode: host`, and those with `host-gateway` in `extra_hosts`.
+    host_network: list[str] = []
+    host_gateway: list[str] = []
+    # This names a variable that suggests a database or queue.
+    data_variable: str = ""
+    # A deployment has suggested `x-manor.assets` for these services.
+    asset_hints: list[str] = []
 
 
 def read_project_section(value: object) -> ProjectSection | None:

@@ -75,19 +75,25 @@ class ProblemKey(Struct, frozen=True):
 class Problem(Struct, frozen=True, kw_only=True):
     """One thing that is wrong, on any number of nodes. `kind`, `role` and `subject` identify it."""
 
-    kind: str  # a `Kind`, or one that only a newer node knows
+    # This is a `Kind`, or a kind that only a newer node knows.
+    kind: str
     severity: Severity
     role: str | None = None
-    subject: str | None = None  # the daemon, command, version or error domain
-    node: str | None = None  # set if exactly one node is affected
+    # The subject is a daemon, command, version or error domain.
+    subject: str | None = None
+    # `node` is set if exactly one node is affected.
+    node: str | None = None
     nodes: list[str] = []
     since: int
     message: str
     remedy: str
-    command: str | None = None  # the next step, in a terminal
-    errors: dict[str, str] = {}  # node -> its own error text
-    instances: dict[str, list[str]] = {}  # node -> affected instances
-    domains: list[str] = []  # of the daemon if it has any, or else of its role
+    # This is the command that the operator should run next.
+    command: str | None = None
+    # These two give each node's own error text and its affected instances.
+    errors: dict[str, str] = {}
+    instances: dict[str, list[str]] = {}
+    # These are the daemon's domains if it has any, or else its role's.
+    domains: list[str] = []
 
     # The problem that leads this one's incident. People are shown one entry for each incident.
     part_of: ProblemKey | None = None
@@ -161,7 +167,8 @@ class Status(Struct, frozen=True, kw_only=True):
     failed_roles: list[str] = []
     orphaned_roles: list[str] = []
     silent_members: list[str] = []
-    forgotten_nodes: list[str] = []  # that still run, this one included
+    # These nodes were forgotten but still run. The responding node may be one of them.
+    forgotten_nodes: list[str] = []
     scheduler: SchedulerStatus = field(default_factory=SchedulerStatus)
     errors: dict[str, str] = {}
 
@@ -213,8 +220,10 @@ class NodeInfo(Struct, frozen=True, kw_only=True):
     report: NodeReport | None = None
     mode: NodeMode = NodeMode()
     instances: int = 0
-    former_ids: list[str] = []  # dead members with the same host name, as after a reinstall
-    ambiguous: bool = False  # another member has its name and address, and is not known to be dead yet
+    # These are dead members with the same host name, as after a reinstall.
+    former_ids: list[str] = []
+    # A node is ambiguous if another member has its name and address, and is not known to be dead yet.
+    ambiguous: bool = False
 
     @property
     def protocol(self) -> int | None:
@@ -229,9 +238,11 @@ class NodeInfo(Struct, frozen=True, kw_only=True):
 class NodeOffer(Struct, frozen=True, kw_only=True):
     """What placement rules are matched against: a node's own facts, with those of roles.yaml."""
 
-    reported: bool  # otherwise its labels and capacity are not all known
+    # Unless the node has reported, its labels and capacity are not all known.
+    reported: bool
     labels: dict[str, str]
-    capacity: dict[str, float]  # without the reserved amounts; what is not listed is unlimited
+    # The capacity excludes the reserved amounts. A resource that is not listed is unlimited.
+    capacity: dict[str, float]
 
 
 class Phase(StrEnum):
@@ -319,9 +330,12 @@ class FailedVersion(Struct, frozen=True, kw_only=True):
     reason: str = ""
     entries: list[str] = []
     manual: bool | UnsetType = UNSET
-    cannot_start: bool | UnsetType = UNSET  # a program of it could not be run
-    dead_nodes: list[str] | UnsetType = UNSET  # they had volumes that it needs
-    shared: bool | UnsetType = UNSET  # the old release failed in the same way, so this one does not count as failed
+    # One of the version's programs could not be run.
+    cannot_start: bool | UnsetType = UNSET
+    # These dead nodes had volumes that the version needs.
+    dead_nodes: list[str] | UnsetType = UNSET
+    # The old release failed in the same way, so this one does not count as failed.
+    shared: bool | UnsetType = UNSET
 
 
 class JobRun(Struct, frozen=True, kw_only=True):
@@ -341,8 +355,10 @@ class JobInfo(Struct, frozen=True, kw_only=True):
     next_at: int | None = None
     running: bool = False
     last: JobRun | None = None
-    waits_for_node: str | UnsetType = UNSET  # it went down during a run, which may still be going on
-    unplaced_reason: str | UnsetType = UNSET  # why no node could start a due run, and still none can
+    # This node went down during a run, which may still be going on.
+    waits_for_node: str | UnsetType = UNSET
+    # This says why no node could start a due run, for as long as none can.
+    unplaced_reason: str | UnsetType = UNSET
 
 
 class CrashLoop(Struct, frozen=True, kw_only=True):
@@ -356,10 +372,12 @@ class CrashLoop(Struct, frozen=True, kw_only=True):
 class Cutover(Struct, frozen=True, kw_only=True):
     """Why a new connection or task may still reach an instance that is no longer scheduled."""
 
-    nodes: list[str] = []  # that have not applied the current service map
+    # These nodes have not applied the current service map.
+    nodes: list[str] = []
     # It lasts for some seconds after that, because the ingress reuses connections.
     lingers: bool = False
-    workers: list[str] = []  # daemons whose old instances take work without connections, and have yet to exit
+    # The old instances of these daemons take work without connections, and have yet to exit.
+    workers: list[str] = []
 
 
 class RoleInfo(Struct, frozen=True, kw_only=True):
@@ -368,13 +386,16 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     nodes: list[str] = []
     sandbox: str | None = None
     version: str | None = None
-    versions: list[str] = []  # newest first
+    # The newest version comes first.
+    versions: list[str] = []
     rollback_to: str | UnsetType | None = UNSET
     wanted: int = 0
     ready: int = 0
-    completed: int = 0  # of the ready instances, those that have exited with 0 and stay stopped
-    given_up: dict[str, str] = {}  # daemon -> how an instance, its hook, health check or port failed for good
-    crash_loops: dict[str, CrashLoop] = {}  # by daemon
+    # This counts the ready instances that have exited with 0 and stay stopped.
+    completed: int = 0
+    # Both are keyed by daemon. `given_up` says how an instance, its hook, health check or port failed for good.
+    given_up: dict[str, str] = {}
+    crash_loops: dict[str, CrashLoop] = {}
 
     # The restarts of a first version's daemons that are not available yet: only time can show that they stay up.
     unproven: dict[str, int] = {}
@@ -387,19 +408,26 @@ class RoleInfo(Struct, frozen=True, kw_only=True):
     wait_info: WaitInfo | UnsetType = UNSET
     failed_versions: dict[str, FailedVersion] = {}
     bad_versions: dict[str, str] = {}
-    failed: dict[str, str | None] = {}  # node -> why rendering failed there
+    # This says, by node, why rendering failed there.
+    failed: dict[str, str | None] = {}
     orphaned: list[str] = []
     unplaced: dict[str, int] = {}
     unplaced_reasons: dict[str, str] = {}
-    volume_waits: dict[str, VolumeWait] = {}  # by daemon
+    # The waits are keyed by daemon.
+    volume_waits: dict[str, VolumeWait] = {}
     missing_daemons: dict[str, str] = {}
     update: Update | None = None
-    verdict: Verdict | None = None  # on the latest release that was watched
-    unchanged_deployment: UnchangedDeployment | UnsetType | None = UNSET  # the latest; absent if it keeps none
+    # The verdict is on the latest release that was watched.
+    verdict: Verdict | None = None
+    # This is the latest deployment that changed nothing. It is absent if the scheduler records none.
+    unchanged_deployment: UnchangedDeployment | UnsetType | None = UNSET
     jobs: dict[str, JobInfo] = {}
-    up_timeout_s: float | None = None  # its `up-timeout`, if that is longer than the default
-    restart_error: str | None = None  # why the last restart was rolled back
-    maintenance_services: list[str] = []  # their routes show the maintenance page
+    # This is the role's `up-timeout`, if that is longer than the default.
+    up_timeout_s: float | None = None
+    # This says why the last restart was rolled back.
+    restart_error: str | None = None
+    # The routes of these services show the maintenance page.
+    maintenance_services: list[str] = []
     declared_by: str | None = None
     with_: list[str] = field(name="with", default_factory=list)
     volumes: dict[str, str] = {}
@@ -446,7 +474,8 @@ InstanceState = Literal["ready", "starting", "stopping", "failing", "pending", "
 class InstanceInfo(Struct, frozen=True, kw_only=True):
     """A scheduled instance. `pending`: lithos has not started it; `unknown`: its node does not report."""
 
-    name: str  # SANDBOX/PROCESS.N
+    # The name has the form `SANDBOX/PROCESS.N`.
+    name: str
     role: str
     daemon: str
     process: str
@@ -456,11 +485,15 @@ class InstanceInfo(Struct, frozen=True, kw_only=True):
     since: int | None = None
     restarts: int = 0
     error: str | None = None
-    exited: bool = False  # it stays stopped: completed if it counts as `ready`, else failed
-    crash_loop: bool = False  # its state is then `failing`
-    between_crashes: bool = False  # it is in a crash loop, but serves at this moment
-    cannot_start: bool | UnsetType = UNSET  # its starts keep failing before the program runs
-    layer_bytes: int | UnsetType = UNSET  # the disk space of the files that it keeps outside volumes
+    # An exited instance stays stopped. It has completed if its state is `ready`, and failed otherwise.
+    exited: bool = False
+    # In a crash loop the state is `failing`, even while the instance serves between two crashes.
+    crash_loop: bool = False
+    between_crashes: bool = False
+    # The instance's starts keep failing before its program runs.
+    cannot_start: bool | UnsetType = UNSET
+    # This is the disk space of the files that the instance keeps outside volumes.
+    layer_bytes: int | UnsetType = UNSET
 
     @property
     def is_up(self) -> bool:
@@ -486,7 +519,8 @@ class CertificateInfo(Struct, frozen=True, kw_only=True):
     due_since: int | None = None
     retry_at: int | None = None
     error: str | None = None
-    checksum: int | None = None  # of the chain, if there is one
+    # This is the checksum of the certificate chain, if there is one.
+    checksum: int | None = None
 
 
 # Schedules and decisions
@@ -524,7 +558,8 @@ class Decision(RoundSummary, frozen=True, kw_only=True):
     """A round of any leader. Without `has_details` only its outcome is known, because that leader is unreachable."""
 
     leader: str = ""
-    nodes: list[str] = []  # whose part of the schedule changed
+    # The round changed these nodes' parts of the schedule.
+    nodes: list[str] = []
     has_details: bool = True
 
 
@@ -534,7 +569,8 @@ class Decisions(Struct, frozen=True, kw_only=True):
     decisions: list[Decision]
     truncated: bool = False
     unreachable: list[str] = []
-    has_led: bool = False  # whether the responding node stores rounds of its own
+    # This is true if the responding node stores rounds of its own.
+    has_led: bool = False
 
 
 class Replay(Struct, frozen=True, kw_only=True):
@@ -554,7 +590,8 @@ class ExplainedDaemon(Struct, frozen=True, kw_only=True):
     wanted: int
     why: str
     versions: dict[str, int]
-    per_node: int | UnsetType = UNSET  # the count that `scale` sets for a `per-node` daemon
+    # This is the count that `scale` sets for a `per-node` daemon.
+    per_node: int | UnsetType = UNSET
 
 
 class ExplainedInstance(Struct, frozen=True, kw_only=True):
@@ -570,7 +607,8 @@ class ExplainedInstance(Struct, frozen=True, kw_only=True):
 class Unplaced(Struct, frozen=True, kw_only=True):
     daemon: str
     count: int
-    nodes: dict[str, str]  # node -> why not there
+    # This says, by node, why the daemon cannot run there.
+    nodes: dict[str, str]
 
 
 class Explanation(Struct, frozen=True, kw_only=True):
@@ -594,7 +632,8 @@ class Deployment(Struct, frozen=True, kw_only=True):
     id: str
     role: str
     schedule: str
-    result: str  # done, same, failed or dry-run
+    # The result is `done`, `same`, `failed` or `dry-run`.
+    result: str
     took_ms: float
     error: str | None
     log: str | None
@@ -635,7 +674,8 @@ class LastBackup(Struct, frozen=True, kw_only=True):
 
 
 class CurrentSchedule(Struct, frozen=True, kw_only=True):
-    hash: str  # empty until the node has one
+    # The hash is empty until the node has a schedule.
+    hash: str
 
 
 class Restored(Ok, frozen=True, kw_only=True):

@@ -36,8 +36,10 @@ Places = dict[str, dict[str, dict[str, int]]]
 # daemon -> slot -> host name -> index -> variable -> port
 Ports = dict[str, dict[str, dict[str, dict[str, dict[str, int]]]]]
 T = TypeVar("T")
-LONG_RUN_MS: Final = 3_600_000  # a job that takes longer is a problem, and a silent node is no longer awaited
-STABLE_MS: Final = 120_000  # how long a node must have been usable before an instance moves to it
+# A job that takes longer than this is a problem, and a node that is silent for longer is no longer awaited.
+LONG_RUN_MS: Final = 3_600_000
+# A node must have been usable for this long before an instance moves to it.
+STABLE_MS: Final = 120_000
 
 
 class _State(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -58,8 +60,10 @@ class Setup(_Fixed, frozen=True, kw_only=True):
     memory: int | None = None
     volumes: list[str] = []
     exposed_ports: list[str] = []
-    shipped_volumes: list[str] = []  # see `rules/shipped_volumes.py`
-    layer_key: str | None = None  # stands for the image in the name of its writable layers
+    # `rules/shipped_volumes.py` explains these volumes.
+    shipped_volumes: list[str] = []
+    # This key stands for the image in the names of its writable layers.
+    layer_key: str | None = None
 
 
 class Slot(_Fixed, frozen=True, kw_only=True):
@@ -68,8 +72,10 @@ class Slot(_Fixed, frozen=True, kw_only=True):
     version: str
     daemons: dict[str, Setup] = {}
     commands: dict[str, Setup] = {}
-    suffixes: dict[str, str] = {}  # daemon -> suffix of its lithos entry, where that is not the slot's name
-    declaration: dict[str, Any] | None = None  # the release's `role:`, if that declares the role
+    # This gives the suffix of each daemon's lithos entry, where that differs from the slot's name.
+    suffixes: dict[str, str] = {}
+    # This is the release's `role:` section, if the release declares the role.
+    declaration: dict[str, Any] | None = None
 
 
 class Predecessor(_Fixed, frozen=True, kw_only=True):
@@ -266,8 +272,9 @@ class LeftData(_Fixed, frozen=True, kw_only=True):
     # These two fields are copied from a `DataObservation`.
     schemas: dict[str, str] = {}
     unobserved: str = ""
-    doubt: str = ""  # why a change might have gone unnoticed
-    rewritten: str = ""  # which of its files was changed
+    # `doubt` says why a change might have gone unnoticed, and `rewritten` names a file that was changed.
+    doubt: str = ""
+    rewritten: str = ""
 
 
 class DataCheck(_State, kw_only=True):
@@ -301,8 +308,10 @@ class Fallback(_Fixed, frozen=True, kw_only=True):
     """A release that a watched one may be rolled back to."""
 
     version: str
-    changed: list[str] = []  # the daemons that were replaced since
-    risk: str | None = None  # what showed that the project has data
+    # These daemons have been replaced since that release.
+    changed: list[str] = []
+    # This says what showed that the project has data.
+    risk: str | None = None
 
 
 class Baseline(_State, kw_only=True):
@@ -315,7 +324,8 @@ class Baseline(_State, kw_only=True):
 
     # The daemons that had no ready instance, as `ROLE/DAEMON`.
     down: list[str] = []
-    restarted: list[str] = []  # the daemons whose nodes reported restarts
+    # The nodes reported restarts of these daemons.
+    restarted: list[str] = []
 
 
 class Watch(_State, kw_only=True):
@@ -336,15 +346,20 @@ class Watch(_State, kw_only=True):
 
     # The crashes of these daemons are ignored, because a changed dependency was down.
     excused: list[str] = []
-    changed_behind: dict[str, list[str]] = {}  # unchanged daemon -> the changed ones that it depends on
+    # This maps each unchanged daemon to the changed ones that it depends on.
+    changed_behind: dict[str, list[str]] = {}
 
     # When it first looked worse, and when the evidence last confirmed that.
     suspected_ts: int | None = None
     confirmed_ts: int | None = None
-    awaited_observation: int | None = None  # as in `Update`
-    noted_ts: int = 0  # when the verdict's evidence last changed
-    doubt: str | None = None  # why it cannot pass any more
-    returned_ts: int | None = None  # when the rollback that it caused was complete
+    # `Update` explains its field of the same name.
+    awaited_observation: int | None = None
+    # The verdict's evidence last changed at this time.
+    noted_ts: int = 0
+    # This says why the release can no longer pass.
+    doubt: str | None = None
+    # The rollback that this watch caused was complete at this time.
+    returned_ts: int | None = None
 
     @property
     def changed(self) -> list[str]:
@@ -366,7 +381,8 @@ class Override(_Fixed, frozen=True, kw_only=True):
     count: int | None
     ts: int
     by: str = ""
-    removes: bool = False  # as in the action `Scale`
+    # The action `Scale` explains this field.
+    removes: bool = False
 
 
 def schedule_key(command: str) -> str:
@@ -387,7 +403,8 @@ class Scaling(_Fixed, frozen=True, kw_only=True):
 class FirstRun(_Fixed, frozen=True, kw_only=True):
     """Where the instances of an entry were started; see `scheduler/roles/first_runs.py`."""
 
-    boots: dict[str, str] = {}  # host name -> its boot id at the time
+    # This maps each host name to its boot id at the time.
+    boots: dict[str, str] = {}
 
     # The most instances that each node has had, and the most that were wanted. Only a move adds places beyond those.
     places: dict[str, int] = {}
@@ -427,9 +444,11 @@ class Run(_Fixed, frozen=True, kw_only=True):
 
 
 class Cron(_Fixed, frozen=True, kw_only=True):
-    last_ts: int  # due time of the last run, or when the command was first known
+    # This is the due time of the last run, or the time when the command was first known.
+    last_ts: int
     run: str | None = None
-    unplaced_ts: int | None = None  # since when due runs have found no node
+    # Due runs have found no node since this time.
+    unplaced_ts: int | None = None
 
 
 class Receipt(_Fixed, frozen=True, kw_only=True):
@@ -484,35 +503,48 @@ class RoleState(_State, kw_only=True):
     preparing: int = 0
     preparing_run: str | None = None
     preparing_tries: int = 0
-    preparing_errors: dict[str, str] = {}  # command -> why it failed, if it is not tried again
+    # This says why each command failed that is not tried again.
+    preparing_errors: dict[str, str] = {}
 
     # The versions that were rolled back. An operator has acknowledged the failures before `dismissed_ts`.
     failed: dict[str, Failure] = {}
     dismissed_ts: int = 0
-    unchanged_deployment: UnchangedDeployment | None = None  # the latest
+    # This is the latest deployment that changed nothing.
+    unchanged_deployment: UnchangedDeployment | None = None
 
     # An operator's override of automatic updates, with its time.
     auto_update: tuple[bool, int] | None = None
     overrides: dict[str, Override] = {}
-    databases: dict[str, str] = {}  # daemon -> the volume on which it runs a database server
-    listening: dict[str, bool] = {}  # daemon -> whether it was seen to open a TCP port
-    stores: dict[str, dict[str, list[Store]]] = {}  # daemon -> host name -> what its servers were seen to use
-    homes: dict[str, list[str]] = {}  # daemon or command -> the nodes that have its host paths
+    # This maps a daemon to the volume on which it runs a database server.
+    databases: dict[str, str] = {}
+    # This says whether each daemon was seen to open a TCP port.
+    listening: dict[str, bool] = {}
+    # This lists, by daemon and host name, the stores that its servers were seen to use.
+    stores: dict[str, dict[str, list[Store]]] = {}
+    # This lists the nodes that have the host paths of each daemon or command.
+    homes: dict[str, list[str]] = {}
     empty_permission: EmptyPermission | None = None
-    without_data: list[str] = []  # the daemons of the current version that were refused for starting empty
-    wrong_port_ts: dict[str, int] = {}  # daemon -> since when a new instance listens elsewhere than expected
+    # These daemons of the current version were refused because they would start empty.
+    without_data: list[str] = []
+    # This says, by daemon, since when a new instance has listened on an unexpected port.
+    wrong_port_ts: dict[str, int] = {}
     maintenance: Maintenance = Maintenance()
     scaling: dict[str, Scaling] = {}
     completed: dict[str, Completion] = {}
-    first_runs: dict[str, FirstRun] = {}  # by entry
+    # The first runs are keyed by lithos entry.
+    first_runs: dict[str, FirstRun] = {}
     place: Places = {}
-    vacancies: dict[str, dict[str, int]] = {}  # daemon -> host name -> writable layers that await an instance
-    drained_from: dict[str, list[str]] = {}  # daemon -> the draining nodes that it has left without a ready successor
+    # This counts, by daemon and host name, the writable layers that await an instance.
+    vacancies: dict[str, dict[str, int]] = {}
+    # This lists the draining nodes that each daemon has left without a ready successor.
+    drained_from: dict[str, list[str]] = {}
     ports: Ports = {}
     runs: dict[str, Run] = {}
-    migrated: dict[str, dict[str, int]] = {}  # command -> the `fills` of its last successful run
+    # This has the `fills` of each command's last successful run.
+    migrated: dict[str, dict[str, int]] = {}
     cron: dict[str, Cron] = {}
-    backups: dict[str, Cron] = {}  # by volume
+    # The backups are keyed by volume.
+    backups: dict[str, Cron] = {}
 
     # The versions that the role had when it was removed. Any other version brings it back.
     removed: list[str] | None = None
@@ -524,9 +556,11 @@ class RoleState(_State, kw_only=True):
     # The watch of the latest update. The previous one resumes if that update is undone.
     watch: Watch | None = None
     previous_watch: Watch | None = None
-    left_data: dict[str, LeftData] = {}  # by version
+    # This is keyed by version.
+    left_data: dict[str, LeftData] = {}
     data_check: DataCheck | None = None
-    receipts: list[Receipt] = []  # oldest first
+    # The oldest receipt comes first.
+    receipts: list[Receipt] = []
 
     # This is a copy of `ClusterState.clock_shift_ms`.
     clock_shift_ms: int = 0
@@ -611,7 +645,8 @@ class Rebalancing(_State, kw_only=True):
     """The stored state of rebalancing. See the scheduler's `rebalancing.py`."""
 
     not_before_ts: int
-    not_before: dict[str, int] = {}  # host name -> when it may get an instance, if that is later
+    # This says when each host may get an instance, if that is later than `not_before_ts`.
+    not_before: dict[str, int] = {}
 
     # The nodes that could not take an instance in the last round.
     unusable: list[str] = []
@@ -625,20 +660,28 @@ class ClusterState(_State, kw_only=True):
     """Persistent cluster-wide state."""
 
     modes: dict[str, Mode] = {}
-    forgotten: dict[str, int] = {}  # host name or machine id -> when it left the cluster
-    died: dict[str, int] = {}  # host name -> when it was found dead
-    moved_ts: int = 0  # time of the last rescheduling after a mass node failure
-    released: dict[str, dict[str, int]] = {}  # host name -> port -> when it became free
-    volumes: dict[str, VolumePin] = {}  # by `SANDBOX/NAME`; a pin outlives its role, as the data does
-    returning: list[str] = []  # nodes that are no longer dead, but cannot be given their instances back yet
-    admitted: dict[str, int] = {}  # when a name left `forgotten`, so that merging an older schedule does not undo it
+    # This says when each host name or machine id left the cluster.
+    forgotten: dict[str, int] = {}
+    # This says when each host was found dead.
+    died: dict[str, int] = {}
+    # Instances were last rescheduled after a mass node failure at this time.
+    moved_ts: int = 0
+    # This says, by host name and port, when the port became free.
+    released: dict[str, dict[str, int]] = {}
+    # Pins are keyed by `SANDBOX/NAME`. A pin outlives its role, as the data does.
+    volumes: dict[str, VolumePin] = {}
+    # These nodes are no longer dead, but cannot get their instances back yet.
+    returning: list[str] = []
+    # This says when each name left `forgotten`, so that merging an older schedule does not put it back.
+    admitted: dict[str, int] = {}
 
     # A deleted volume is listed until it is created again, so that a leftover copy is known to be stale.
     deleted_volumes: dict[str, int] = {}
-    volume_operations: dict[str, Operation] = {}  # by id
+    volume_operations: dict[str, Operation] = {}
     rebalancing: Rebalancing | None = None
     allowed_domains: dict[str, DomainAllowance] = {}
-    clock_shift_ms: int = 0  # by how much steps of the clock have moved all times; see the scheduler's `clock_steps.py`
+    # Clock steps have moved all stored times by this much; see the scheduler's `clock_steps.py`.
+    clock_shift_ms: int = 0
 
     def volumes_on(self, host: str) -> list[str]:
         return sorted(key for key, pin in self.volumes.items() if pin.host == host)
@@ -659,7 +702,8 @@ class Parent(msgspec.Struct, frozen=True):
     hash: str
     timestamp: int
     data: Mapping[str, Any]
-    superseded: bool = False  # a majority has elected a later leader, and minorities may not decide
+    # A schedule is superseded if a majority has elected a later leader, and minorities may not decide.
+    superseded: bool = False
 
     def state(self, role: str) -> object:
         return found_at(self.data, "state", role)

@@ -30,7 +30,8 @@ from manor.model.volumes.node_copies import node_of_copy, shared_name
 from manor.model.volumes.operation import Operation
 from manor.model.volumes.pin import VolumePin
 
-_MAPPING = (dict, Mapping)  # checking for dict first is several times faster
+# Checking for dict first is several times faster.
+_MAPPING = (dict, Mapping)
 
 
 class ScheduledJob(Struct, frozen=True, kw_only=True):
@@ -67,21 +68,29 @@ class RolePart(Struct, frozen=True, kw_only=True):
 
     sandbox: str | None = None
     version: str | None = None
-    versions: list[str] = []  # newest first
-    declared_by: str | None = None  # `release`, or else it is in roles.yaml
-    setup_only: bool = False  # it has only what `manor run` has started before the first deployment
-    per_node: list[str] = []  # daemons
+    # The newest version comes first.
+    versions: list[str] = []
+    # This is `release` if a release declares the role. Otherwise roles.yaml does.
+    declared_by: str | None = None
+    # Such a role has only what `manor run` has started before the first deployment.
+    setup_only: bool = False
+    # These daemons are `per-node`.
+    per_node: list[str] = []
     jobs: dict[str, ScheduledJob] = {}
     migrations: list[str] = []
     unmigrated_volumes: list[str] = []
     volume_options: dict[str, DeclaredVolume] = {}
-    backup_commands: dict[str, BackupCommand] = {}  # by volume
-    backup_restores: dict[str, RestoreCommand] = {}  # by volume
+    # The backup and restore commands are keyed by volume.
+    backup_commands: dict[str, BackupCommand] = {}
+    backup_restores: dict[str, RestoreCommand] = {}
     no_backup: list[str] = []
-    volumes: dict[str, str] = {}  # name -> node
-    unplaced: dict[str, int] = {}  # by daemon
+    # This maps each volume to its node.
+    volumes: dict[str, str] = {}
+    # This counts the unplaced instances of each daemon.
+    unplaced: dict[str, int] = {}
     maintenance_services: list[str] = []
-    asset_sources: dict[str, list[AssetSource]] = {}  # by daemon: those of the releases that run, or are about to
+    # This has, by daemon, the asset sources of the releases that run or are about to.
+    asset_sources: dict[str, list[AssetSource]] = {}
 
     @property
     def is_deployed(self) -> bool:
@@ -103,17 +112,20 @@ class ServicePart(Struct, frozen=True, kw_only=True):
     ports: dict[str, int] = {}
     request_ports: list[int] = []
     listens: bool = False
-    backends: dict[str, ServiceBackend] = {}  # by node
+    # Backends are keyed by node.
+    backends: dict[str, ServiceBackend] = {}
     release_ips: list[ReleaseIp] = []
 
 
 class NetworkPart(Struct, frozen=True, kw_only=True):
     """What commands read of `network`. `network/service_map.py` explains the fields, and validates them for lithos."""
 
-    generation: int | None = None  # None: no instance was ever taken out of use
+    # The generation is None if no instance was ever taken out of use.
+    generation: int | None = None
     confirmed_generation: int = 0
-    services: dict[str, ServicePart] = {}  # by `ROLE/DAEMON`
-    errors: dict[str, str] = {}  # service -> why it is not served as declared
+    # Services are keyed by `ROLE/DAEMON`. `errors` says why one is not served as declared.
+    services: dict[str, ServicePart] = {}
+    errors: dict[str, str] = {}
 
 
 class DaemonEntry(Struct, frozen=True):
@@ -126,7 +138,8 @@ class DaemonEntry(Struct, frozen=True):
     config: str | None
     instances: int
     variables: Mapping[str, object]
-    stop_on_error: str | UnsetType = UNSET  # see lithos' `ProcessEntry`
+    # lithos' `ProcessEntry` explains this field.
+    stop_on_error: str | UnsetType = UNSET
 
     @classmethod
     def read(cls, entry: Mapping[str, Any]) -> Self:

@@ -29,7 +29,8 @@ from manor.config.errors import ManorError
 from manor.vagga.redaction import redact_urls
 
 FREE_SPACE_HINT: Final = "free some, for example with `vagga _clean --unused`"
-FULL_BYTES: Final = 1 << 20  # with less free space, a failed step is blamed on the disk
+# With less free space than this, a failed step is blamed on the disk.
+FULL_BYTES: Final = 1 << 20
 
 
 class VaggaError(ManorError):

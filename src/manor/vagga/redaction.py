@@ -15,7 +15,8 @@ from manor.config.files import decode_text
 
 MASK: Final = "***"
 SECRET_BYTES_MAX: Final = 1 << 20
-FRAGMENT_LENGTH_MIN: Final = 5  # shorter parts of a secret file, such as `true`, are all over ordinary output
+# Shorter parts of a secret file, such as `true`, are too common in ordinary output to be masked.
+FRAGMENT_LENGTH_MIN: Final = 5
 LINE_BYTES_MAX: Final = 1 << 20
 URL_BYTES_MAX: Final = 8192
 
@@ -23,7 +24,8 @@ URL_BYTES_MAX: Final = 8192
 _USER_INFO: Final = re.compile(
     r"(?:(?<=http://)|(?<=https://))[^\s/\"]{1,4096}(?=@)"
     r"|(?<=://)[^\s/:@\"]{0,256}:[^\s/\"]{1,4096}(?=@(?!sha256:))"
-    r"|(?<=://)[^\s/:@\"\[]{1,256}:(?![0-9]*/)[^\s@\"]{1,256}(?=@(?!sha256:))"  # a password with an unescaped slash
+    # The last alternative matches a password with an unescaped slash.
+    r"|(?<=://)[^\s/:@\"\[]{1,256}:(?![0-9]*/)[^\s@\"]{1,256}(?=@(?!sha256:))"
 )
 _QUERY: Final = re.compile(
     r"([?&][\w-]{0,30}(?:token|password|secret|signature|credential|key|sig|auth)=)[^\s&'\"`]+", re.IGNORECASE

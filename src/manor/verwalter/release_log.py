@@ -28,27 +28,32 @@ from manor.verwalter.election.node import Node
 log = logging.getLogger(__name__)
 
 PATH: Final = "/v1/release_log"
-EVENTS_MAX: Final = 3_000  # of a role; a deployment has three or four
+# This limit applies to each role. A deployment has three or four events.
+EVENTS_MAX: Final = 3_000
 REMOVED_KEPT_MS: Final = 30 * 86_400_000
 FIRST_SYNC_AFTER_S: Final = 10.0
 SYNC_EVERY_S: Final = 60.0
 SYNC_WITHIN_S: Final = 10.0
 
-Entry = tuple[str, ReleaseEvent]  # with its role
+# An entry is the name of a role and one of its events.
+Entry = tuple[str, ReleaseEvent]
 
 
 class ReleaseLog:
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._events: dict[str, list[ReleaseEvent]] = {}  # replaced, never changed: threads read the lists
+        # The lists are replaced instead of changed, because other threads read them.
+        self._events: dict[str, list[ReleaseEvent]] = {}
         self._states: Mapping[str, Any] = {}
         self._is_stored = True
         lines = []
-        with contextlib.suppress(OSError):  # a new node; the peers have what an unreadable file had
+        # A new node has no file, and the peers can supply what an unreadable file had.
+        with contextlib.suppress(OSError):
             lines = path.read_bytes().splitlines()
         entries = []
         for line in lines:
-            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):  # cut by a crash
+            # A crash may have truncated a line.
+            with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
                 entries.append(msgspec.json.decode(line, type=Entry))
         self._merge(entries)
         self._lines = len(lines)
@@ -71,7 +76,8 @@ class ReleaseLog:
         entries: list[Entry] = []
         for role, state in states.items():
             if state is not self._states.get(role) and state != self._states.get(role):
-                with contextlib.suppress(msgspec.ValidationError):  # the cluster's state, or a custom scheduler's
+                # The cluster's state and a custom scheduler's state may not decode as a role's.
+                with contextlib.suppress(msgspec.ValidationError):
                     entries += [(role, event) for event in events_in(read_role_state(state))]
         self._states = states
         self.add(entries)
@@ -89,7 +95,8 @@ class ReleaseLog:
             else:
                 write_whole(self._path, _encode(self.entries()))
                 self._lines = kept
-        except OSError as error:  # storing the schedule itself reports a failing disk
+        except OSError as error:
+            # A warning is enough, because storing the schedule reports a failing disk.
             log.warning("release.unrecorded reason=%s", error)
             self._is_stored = False
         else:
@@ -117,7 +124,8 @@ class ReleaseLog:
         while True:
             peer = random.choice(sorted(node.membership.responsive)) if node.membership.responsive else None
             if peer is not None and peers.cluster_keys is not None and (address := node.api_address(peer)):
-                with contextlib.suppress(aiohttp.ClientError, OSError, msgspec.MsgspecError):  # the next one will do
+                # After a failure, the next round tries again.
+                with contextlib.suppress(aiohttp.ClientError, OSError, msgspec.MsgspecError):
                     await self._fetch(peers, peer, address)
             await asyncio.sleep(SYNC_EVERY_S)
 

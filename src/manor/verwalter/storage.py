@@ -21,9 +21,11 @@ from manor.host.kernel.clock import newest_first
 from manor.host.kernel.files import UNFINISHED, write_whole
 from manor.model.schedule import BadSchedule, Envelope, decode, encode
 
-STATE_BYTES_MAX: Final = 16 * 1024 * 1024  # election.json of 10,000 members has 1 MiB, deployed.json less
+# For 10,000 members, election.json has 1 MiB, and deployed.json has less.
+STATE_BYTES_MAX: Final = 16 * 1024 * 1024
 SCHEDULES_KEPT: Final = 100
-DAYS_KEPT: Final = 30  # of each the last schedule
+# The last schedule of each day is kept for this many days.
+DAYS_KEPT: Final = 30
 DAY_MS: Final = 86_400_000
 
 T = TypeVar("T")
@@ -40,7 +42,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     hostname: str = ""
     name: str = ""
     address: str | None = None
-    last_heard: int = 0  # ms since 1970
+    # The time is in ms since 1970.
+    last_heard: int = 0
 
 
 class ElectionState(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,31 +57,43 @@ class ElectionState(msgspec.Struct, frozen=True, kw_only=True):
 class Deployed(msgspec.Struct, frozen=True, kw_only=True):
     """How a role was last rendered here; one entry of `deployed.json`."""
 
-    inputs: str  # hash of everything the rendering could see
-    text: str = ""  # hash of the rendered output; empty forces the commands to run
-    asked: tuple[str, ...] = ()  # the templates' lookups in the rest of the schedule
+    # This is a hash of everything that the rendering could see.
+    inputs: str
+    # This is a hash of the rendered output. An empty one forces the commands to run.
+    text: str = ""
+    # These are the templates' lookups in the rest of the schedule.
+    asked: tuple[str, ...] = ()
     ok: bool = False
     deployment: str = ""
-    at: int = 0  # ms since 1970
+    # The time is in ms since 1970.
+    at: int = 0
     error: str | None = None
-    failures: int = 0  # in a row
-    removing: bool = False  # the last rendering was to take it away, and failed
-    boot: str = ""  # boot id: files rendered into /run do not survive a reboot
-    variables: dict[str, Any] = {}  # those of the role, for the day it is taken away from this node
+    # This counts consecutive failures.
+    failures: int = 0
+    # This is true if the last rendering was meant to remove the role, and failed.
+    removing: bool = False
+    # The boot id is stored, because files rendered into /run do not survive a reboot.
+    boot: str = ""
+    # The role's variables are kept for rendering its removal from this node.
+    variables: dict[str, Any] = {}
     template: str = ""
-    baselines: dict[str, str] = {}  # what `!Condition` compares its directories with after a failure or interruption
+    # After a failure or interruption, `!Condition` compares its directories with these baselines.
+    baselines: dict[str, str] = {}
 
 
 class JobRun(msgspec.Struct, frozen=True, kw_only=True):
     """A job started on this node: one entry of `jobs.json`. If it has no end, it was interrupted."""
 
-    status: str = "running"  # done, failed, unknown
+    # The status later becomes `done`, `failed` or `unknown`.
+    status: str = "running"
     exit: int | None = None
     last_line: str = ""
     started: int = 0
     ended: int | None = None
-    deadline: int | None = None  # of a container, which outlives the daemon
-    is_manual: bool = False  # `manor run` starts it
+    # The deadline is stored for a job in a container, which outlives the daemon.
+    deadline: int | None = None
+    # A manual job is one that `manor run` starts.
+    is_manual: bool = False
 
 
 class Storage:
@@ -96,7 +111,8 @@ class Storage:
                 (self.directory / name).mkdir(mode=0o755, parents=True, exist_ok=True)
         except OSError as error:
             raise StorageError(f"{error.filename or self.directory}: {error.strerror}") from error
-        with contextlib.suppress(OSError):  # the disk may be read-only
+        # The disk may be read-only.
+        with contextlib.suppress(OSError):
             for name in (".", "schedules", "history", "used-images", "delivery/coming"):
                 for path in (self.directory / name).glob(f"{UNFINISHED}*"):
                     path.unlink()
@@ -136,7 +152,8 @@ class Storage:
             return self._newest_kept(), f"{file}: {error.strerror}"
         except BadSchedule as error:
             aside = file.with_name(f"schedule.json.bad-{int(time.time())}")
-            with contextlib.suppress(OSError):  # then it stays where it is and is overwritten by the next one
+            # If the rename fails, the next schedule overwrites the file.
+            with contextlib.suppress(OSError):
                 file.rename(aside)
             return self._newest_kept(), f"{error}; put aside as {aside.name}"
 
@@ -152,7 +169,8 @@ class Storage:
     def sync_schedule(self, envelope: Envelope) -> None:
         """Make a written schedule survive a power loss. Blocks for as long as the disk needs. Raises OSError."""
         kept = self._kept / _kept_name(envelope)
-        if not kept.exists():  # deleted, or pruned at once because the clock was set back
+        # The copy may have been deleted, or pruned at once because the clock was set back.
+        if not kept.exists():
             write_whole(kept, zstandard.compress(encode(envelope), 1), mode=0o600)
         for path in (kept, self.directory / "schedule.json", self._kept, self.directory):
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

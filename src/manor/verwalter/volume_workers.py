@@ -62,7 +62,8 @@ class VolumeWorkers:
         if self.progress().get(id) != progress:
             self._on_progress()
         self._heard[id] = time.monotonic(), progress
-        if (envelope := self._current_schedule()) is None:  # a worker must not act on one from before a reboot
+        # A worker must not act on a schedule from before a reboot.
+        if (envelope := self._current_schedule()) is None:
             raise HttpProblem(503, "this node does not have the leader's schedule yet")
         schedule = decode_schedule(envelope)
         return msgspec.to_builtins(view_operation(id, schedule.operations, schedule.all_pins))

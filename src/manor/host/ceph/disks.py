@@ -15,8 +15,10 @@ from manor.config.display import format_size
 from manor.host.ceph.config import DATA_DIRECTORY, Disk, read_config
 from manor.host.ceph.programs import StorageError, run
 
-OSD_DEVICE: Final = Path("/dev/manor-ceph-osd")  # a second node for the device, whose owner udev leaves alone
-_LABEL: Final = b"bluestore block device\n"  # the OSD's UUID follows
+# The OSD uses a second device node, because udev would reset the owner of the first.
+OSD_DEVICE: Final = Path("/dev/manor-ceph-osd")
+# On an OSD's device, this label is followed by the OSD's UUID.
+_LABEL: Final = b"bluestore block device\n"
 _SAMPLES: Final = 256
 _SAMPLE_BYTES: Final = 1 << 20
 _LEFT_FREE: Final = 2 << 30
@@ -36,7 +38,8 @@ def measure_unused(disk: Disk) -> int:
 def _measure_file(size: int) -> int:
     free = shutil.disk_usage(DATA_DIRECTORY.parent).free
     with contextlib.suppress(FileNotFoundError):
-        free += (DATA_DIRECTORY / "osd/block").lstat().st_size  # which it would replace
+        # The new file replaces this one, so its space counts as free.
+        free += (DATA_DIRECTORY / "osd/block").lstat().st_size
     if size + _LEFT_FREE > free:
         raise StorageError(
             f"{DATA_DIRECTORY.parent} has {format_size(free)} free, and {format_size(_LEFT_FREE)} must "
@@ -53,7 +56,8 @@ def _measure_device(device: str) -> int:
         if signatures := run("wipefs", "--noheadings", "--output=TYPE", device).split():
             raise StorageError(f"{device} has data ({signatures[0]}); {remedy}")
         size = file.seek(0, os.SEEK_END)
-        for number in range(_SAMPLES + 1):  # encrypted and raw data have no signature
+        # Encrypted and raw data have no signature, so the content is sampled too.
+        for number in range(_SAMPLES + 1):
             offset = max(0, size - _SAMPLE_BYTES) * number // _SAMPLES
             if os.pread(file.fileno(), _SAMPLE_BYTES, offset).strip(b"\0"):
                 raise StorageError(f"{device} has data of an unknown kind; {remedy}")

@@ -24,7 +24,8 @@ MAP_OPTIONS: Final = "exclusive,noshare,ms_mode=secure,lock_timeout=30,mount_tim
 _CALLS: Final = ("/usr/bin/python3", "-I", str(Path(__file__).with_name("librados_calls.py")))
 _CALL_WITHIN_S: Final = 45
 _RELEASED_WITHIN_S: Final = 60.0
-_TIMED_OUT: Final = 124  # timeout(1)
+# timeout(1) exits with this status when the time is up.
+_TIMED_OUT: Final = 124
 
 
 class _Mapping(msgspec.Struct):
@@ -125,7 +126,8 @@ class Pool:
     def _call(self, call: str, *, within_s: int = _CALL_WITHIN_S, **arguments: object) -> Any:
         user = "admin" if self.config.admin_key else self.config.user
         request = {"conf": str(CEPH_CONF), "user": user, "pool": self.config.pool, "call": call, "arguments": arguments}
-        command = ("timeout", str(within_s), *_CALLS)  # it also ends if the caller is killed
+        # timeout(1) ends the call even if the caller is killed.
+        command = ("timeout", str(within_s), *_CALLS)
         output = run(*command, stdin=json.dumps(request), within_s=None, tolerated=[_TIMED_OUT])
         try:
             return json.loads(output)

@@ -35,17 +35,22 @@ _OPERATIONS: Final = {
     "SCMP_CMP_NE": 1, "SCMP_CMP_LT": 2, "SCMP_CMP_LE": 3, "SCMP_CMP_EQ": 4, "SCMP_CMP_GE": 5, "SCMP_CMP_GT": 6,
     "SCMP_CMP_MASKED_EQ": 7,
 }  # fmt: skip
-_OPTIMIZE: Final = 8  # SCMP_FLTATR_CTL_OPTIMIZE; 2 makes a tree of the calls instead of a list
-_UNKNOWN_CALL: Final = -1  # __NR_SCMP_ERROR
+# This is SCMP_FLTATR_CTL_OPTIMIZE. Set to 2, it arranges the system calls in a tree instead of a list.
+_OPTIMIZE: Final = 8
+# libseccomp calls this value __NR_SCMP_ERROR.
+_UNKNOWN_CALL: Final = -1
 _SIZE_MAX: Final = 1 << 20
-_INSTRUCTIONS_MAX: Final = 4096  # BPF_MAXINSNS, of 8 bytes each
+# This is the kernel's BPF_MAXINSNS. An instruction has 8 bytes.
+_INSTRUCTIONS_MAX: Final = 4096
 _DOCKER_ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 _compiling = threading.Lock()
 
-_Errno = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]  # higher bits would change the action
+# An errno has 16 bits, because higher bits would change the action.
+_Errno = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 
-TIOCLINUX: Final = 0x541C  # pastes text on a virtual console (ioctl_console(2))
+# This ioctl pastes text on a virtual console; see ioctl_console(2).
+TIOCLINUX: Final = 0x541C
 
 
 class BadProfile(ManorError):
@@ -83,7 +88,8 @@ class _Condition(_Part, frozen=True):
 class _Rule(_Part, frozen=True):
     action: str
     names: tuple[str, ...] | None = None
-    name: str = ""  # in older Docker profiles
+    # Older Docker profiles have `name` instead of `names`.
+    name: str = ""
     errno_ret: _Errno | None = None
     args: tuple[_Argument, ...] | None = None
     includes: _Condition | None = None
@@ -132,14 +138,16 @@ def filter_file(profile: Profile | dict[str, Any], directory: Path) -> str:
     """
     text = msgspec.json.encode(profile)
     key = _digest(text + platform.release().encode())
-    with _compiling:  # concurrent starts would each compile it
+    # The lock keeps concurrent starts from each compiling the filter.
+    with _compiling:
         for path in directory.glob(f"{key}-*.bpf"):
             if path.stem == f"{key}-{_digest(path.read_bytes())}":
                 return str(path)
         code = compiled(msgspec.json.decode(text, type=Profile))
         path = directory / f"{key}-{_digest(code)}.bpf"
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_whole(path, code, mode=0o600, durable=True)  # vagga's cached plans use the path without this check
+        # The write is durable, because vagga's cached plans use the file without checking its digest.
+        write_whole(path, code, mode=0o600, durable=True)
     return str(path)
 
 
@@ -208,7 +216,8 @@ def compiled(profile: Profile) -> bytes:
             _check(library.seccomp_arch_add(context, token), name, allowed=errno.EEXIST)
         _check(library.seccomp_attr_set(context, _OPTIMIZE, 2), "optimize")
         for rule in profile.syscalls:
-            if _action(rule.action, rule.errno_ret).value != default.value:  # libseccomp rejects redundant rules
+            # libseccomp rejects a rule that repeats the default action.
+            if _action(rule.action, rule.errno_ret).value != default.value:
                 _add(library, context, rule)
         with open(os.memfd_create("filter"), "w+b") as file:
             _check(library.seccomp_export_bpf(context, file.fileno()), "export")
@@ -227,7 +236,8 @@ def _add(library: ctypes.CDLL, context: ctypes.c_void_p, rule: _Rule) -> None:
         number = library.seccomp_syscall_resolve_name(name.encode())
         if number != _UNKNOWN_CALL:
             result = library.seccomp_rule_add_array(context, action, number, len(arguments), array)
-            _check(result, name, allowed=errno.EDOM)  # a call that one of the architectures does not have
+            # EDOM means that one of the architectures lacks this system call.
+            _check(result, name, allowed=errno.EDOM)
 
 
 class _Compare(ctypes.Structure):
@@ -260,8 +270,9 @@ def _check(result: int, what: str, allowed: int = 0) -> None:
 @functools.cache
 def _library() -> ctypes.CDLL:
     try:
-        library = ctypes.PyDLL("libseccomp.so.2")  # keeps the GIL: a profile takes a thousand short calls
-        vars(library)["seccomp_export_bpf"] = ctypes.CDLL("libseccomp.so.2").seccomp_export_bpf  # the one slow call
+        # PyDLL keeps the GIL, which is faster for a profile's thousand short calls. Only the slow export releases it.
+        library = ctypes.PyDLL("libseccomp.so.2")
+        vars(library)["seccomp_export_bpf"] = ctypes.CDLL("libseccomp.so.2").seccomp_export_bpf
     except OSError as error:
         raise BadProfile("libseccomp is missing; install the package `libseccomp2`") from error
     library.seccomp_init.restype = ctypes.c_void_p

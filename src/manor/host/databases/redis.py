@@ -28,12 +28,14 @@ from manor.host.kernel.rooted_paths import read_inside
 
 SAVE_WITHIN_S: Final = 3600.0
 REPLY_WITHIN_S: Final = 30.0
-BYTES_MAX: Final = 1 << 20  # of a reply or a config file
+# This limits the size of a reply or a config file.
+BYTES_MAX: Final = 1 << 20
 _NAME: Final = "Redis or Valkey"
 _PROGRAMS: Final = ("redis-server", "valkey-server", "keydb-server")
 _DEFAULTS: Final = {"dir": ".", "appendonly": "no", "dbfilename": "dump.rdb", "appenddirname": "appendonlydir"}
 _REQUIREPASS: Final = r"""(?m)^[^#\n]*?requirepass[ \t]+(?:"([^"\n]*)"|'([^'\n]*)'|(\S+))"""
-_MANIFEST: Final = ".manifest"  # follows the log's name, since Redis 7
+# Since Redis 7, a log has a manifest, which is named like the log plus this suffix.
+_MANIFEST: Final = ".manifest"
 _LOG_PART: Final = re.compile(r"\.[0-9]+\.incr\.aof\Z")
 SNAPSHOT_HEADER: Final = re.compile(rb"REDIS[0-9]{4}|VALKEY[0-9]{3}")
 _START_BYTES: Final = 4096
@@ -55,7 +57,8 @@ def _find_contents(top: int, entries: Entries, reads_headers: bool) -> Iterator[
 
     A snapshot is known by its header. Unless it `reads_headers`, files are opened only beside one that ends in `.rdb`.
     """
-    if _logs_among(entries):  # its files are the parts of a log of the directory above
+    # A directory with a manifest holds the parts of a log that belongs to its parent directory.
+    if _logs_among(entries):
         return
     reads_headers = reads_headers or any(name.endswith(".rdb") for name in entries)
     for name, entry in entries.items():
@@ -97,7 +100,8 @@ def _is_empty(start: bytes) -> bool:
     if header is None:
         return not start
     position = header.end()
-    with contextlib.suppress(IndexError, KeyError):  # a longer or compressed field, which may be anything
+    # A long or compressed field cannot be skipped, so such a file counts as having data.
+    with contextlib.suppress(IndexError, KeyError):
         while start[position] == _AUXILIARY_FIELD:
             position = _after_string(start, _after_string(start, position + 1))
         return start[position] == _END_OF_FILE and len(start) <= position + 1 + _CHECKSUM_BYTES
@@ -117,7 +121,8 @@ def _loaded_path(arguments: Sequence[str], read: Callable[[str], bytes | None]) 
         if text is None:
             return None
         settings |= _parse(text.decode(errors="replace"))
-    words = " ".join(arguments).split()  # an option may be in one argument with its value
+    # An option and its value may share one argument.
+    words = " ".join(arguments).split()
     settings |= {word[2:].lower(): value for word, value in itertools.pairwise(words) if word.startswith("--")}
     if "include" in settings or "$" in settings["appendonly"]:
         return None
@@ -129,7 +134,8 @@ def _parse(text: str) -> dict[str, str]:
     settings = {}
     for line in text.splitlines():
         if line.lstrip().lower().startswith((*_DEFAULTS, "include")):
-            with contextlib.suppress(ValueError):  # Redis rejects that line
+            # Redis would reject a malformed line too.
+            with contextlib.suppress(ValueError):
                 name, value = shlex.split(line)
                 settings[name.lower()] = value
     return settings
@@ -167,7 +173,8 @@ def open_log(pid: int, *, idle_s: float = _IDLE_SETTLES_S) -> str | None:
     directory = os.readlink(proc / "cwd")
     log = ""
     for number in os.listdir(proc / "fd"):
-        with contextlib.suppress(FileNotFoundError):  # closed meanwhile
+        # The server may have closed the file since the listing.
+        with contextlib.suppress(FileNotFoundError):
             path = os.readlink(proc / "fd" / number)
             if int(number) <= 2 or not Path(path).is_relative_to(directory) or not (proc / "fd" / number).is_file():
                 continue
@@ -217,7 +224,8 @@ def _save(pid: int, read_command: ReadCommand, only_changes: bool) -> None:
         # Until it has opened its log, it has no port or refuses commands.
         wait_for(lambda: open_log(pid) is not None, SAVE_WITHIN_S, 0.1)
         with _logged_in(pid, read_command) as server:
-            _wait_for_save(server, deadline)  # one that is running lacks the latest writes
+            # A save that is already running lacks the latest writes.
+            _wait_for_save(server, deadline)
             if only_changes and "rdb_changes_since_last_save:0\r" in _call(server, "INFO", "persistence"):
                 return
             if not (reply := _call(server, "BGSAVE")).startswith("+") and not _reports_saving(server):
@@ -236,7 +244,8 @@ def read_setting(pid: int, read_command: ReadCommand, name: str = "dbfilename") 
         server.sendall(f"CONFIG GET {name}\r\n".encode())
         with server.makefile("rb") as replies:
             if replies.readline(BYTES_MAX) == b"*2\r\n":
-                *_, value = (replies.readline(BYTES_MAX) for _ in range(4))  # the name and the value, after their sizes
+                # The reply has four more lines: the name's size, the name, the value's size and the value.
+                *_, value = (replies.readline(BYTES_MAX) for _ in range(4))
                 return os.fsdecode(value.removesuffix(b"\r\n"))
     return ""
 
@@ -325,13 +334,15 @@ REDIS: Final = Engine(
     name=_NAME,
     markers=(r"dump\.rdb", "appendonlydir", r"appendonly\.aof"),
     owns_directory=False,
-    threads=("bio_close_file", *_PROGRAMS),  # before Redis 6, threads have the name of the program
+    # Before Redis 6, threads have the name of the program.
+    threads=("bio_close_file", *_PROGRAMS),
     enters_directory=True,
     without_data=("--sentinel", "[sentinel]"),
     programs=_PROGRAMS,
     options=("--dir",),
     default=".",
     memory=MEMORY,
-    dump=Dump(error=r"errors: [1-9]\d*, replies: \d+"),  # of `redis-cli --pipe`
+    # The pattern matches the summary that `redis-cli --pipe` prints after errors.
+    dump=Dump(error=r"errors: [1-9]\d*, replies: \d+"),
     is_schemaless=True,
 )

@@ -85,7 +85,8 @@ def _stop_users(places: Places, volumes: Sequence[Volume], sandboxes: Collection
                 result.killed.extend(killed)
         result.stopped.extend(record.name for record in users if record.owner == "master")
         starting = [record for record in records if record.id in earlier and _is_starting(record)]
-        for record in starting:  # its master may have died
+        # A starting container is killed here, because its master may have died.
+        for record in starting:
             if _has_mounted(record, volumes):
                 _kill(record)
         if not starting:

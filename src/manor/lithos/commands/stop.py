@@ -26,7 +26,8 @@ from manor.lithos.instance.stop_marker import mark_stopped
 from manor.model.volumes.unsaved import KilledServer
 
 POLL_S: Final = 0.05
-GONE_WITHIN_S: Final = 60.0  # after SIGKILL
+# A container must be gone this long after SIGKILL.
+GONE_WITHIN_S: Final = 60.0
 
 
 def stop_commands(places: Places, names: Collection[str], number: int | None = None) -> list[str]:
@@ -42,7 +43,8 @@ def stop_on_hangup(places: Places, record: Record) -> None:
 
     def watch() -> None:
         hangup = select.poll()
-        hangup.register(1, 0)  # on a shared connection, sshd closes only this one
+        # On a shared connection, sshd closes only stdout.
+        hangup.register(1, 0)
         hangup.register(2, 0)
         hangup.poll()
         stop_container(places, record)
@@ -51,7 +53,8 @@ def stop_on_hangup(places: Places, record: Record) -> None:
 
 
 def _stop_and_wait(places: Places, record: Record, number: int | None) -> None:
-    while (current := _current(places, record)) is not None and current.init_pid is None:  # it is still starting
+    # A container without an init process is still starting.
+    while (current := _current(places, record)) is not None and current.init_pid is None:
         time.sleep(POLL_S)
     if current is None:
         return

@@ -48,7 +48,8 @@ _SQLITE_FILES_MAX: Final = 20
 
 class Container(NamedTuple):
     service: str
-    files: Path  # its runtime directory
+    # This is the container's runtime directory.
+    files: Path
     pids: Collection[int]
 
 
@@ -84,9 +85,12 @@ class _Baseline(msgspec.Struct, kw_only=True):
     id: str
     listed_ns: int
     listings: dict[str, Listing]
-    without_ledger: dict[str, list[str]] = {}  # volume -> such SQLite databases
-    started_ns: dict[str, int] = {}  # entry -> its first start
-    compared: list[str] = []  # the entries that have become ready
+    # This lists, by volume, the SQLite databases that have no migration ledger.
+    without_ledger: dict[str, list[str]] = {}
+    # This is the time of each entry's first start.
+    started_ns: dict[str, int] = {}
+    # These entries have become ready.
+    compared: list[str] = []
     rewritten: str = ""
 
 
@@ -95,7 +99,7 @@ class ProjectObserver:
 
     def __init__(self, file: Path) -> None:
         self._file = file
-        self._writers: dict[str, WriterLog] = {}  # by volume
+        self._writers: dict[str, WriterLog] = {}
         self._baseline: _Baseline | None = None
         with contextlib.suppress(OSError, msgspec.MsgspecError):
             self._baseline = msgspec.msgpack.decode(file.read_bytes(), type=_Baseline)

@@ -35,7 +35,8 @@ class KeptLayers:
     def __init__(self, places: Places, wanted: DesiredState) -> None:
         self._places = places
         self.wanted = wanted
-        self._locks: dict[str, threading.Lock] = {}  # by sandbox, so that a hung disk delays no other
+        # Each sandbox has its own lock, so that a hung disk delays no other sandbox.
+        self._locks: dict[str, threading.Lock] = {}
 
     def claim(self, instance: Instance) -> Path | None:
         """Return the file of the instance's layer, which may not exist yet; None if it keeps none.
@@ -130,6 +131,7 @@ def _pool_directories(pools: LayerPools) -> Iterator[Path]:
 def _layers_in(sandbox: str, pool: Path) -> dict[InstanceName, Path]:
     layers = {}
     for file in pool.glob("*"):
-        with contextlib.suppress(ValueError):  # an operator's file
+        # A file that is not named after an instance belongs to the operator.
+        with contextlib.suppress(ValueError):
             layers[InstanceName.parse(f"{sandbox}/{file.name}")] = file
     return layers

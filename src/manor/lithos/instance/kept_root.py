@@ -64,7 +64,8 @@ def mount_kept_root(instance: Instance, file: Path, layers: Sequence[Layer], pla
 
 def unmount_kept_root(target: Path) -> None:
     """Unmount an overlay. A container that still runs keeps it. Raises OSError."""
-    with contextlib.suppress(OSError):  # nothing is mounted there
+    # The unmount fails if nothing is mounted there.
+    with contextlib.suppress(OSError):
         mounts.unmount(target, lazy=True)
     # This also removes the copies in mount namespaces to which the unmount does not propagate.
     target.rmdir()
@@ -99,7 +100,8 @@ def _build(instance: Instance, file: Path, layers: Sequence[Layer], sources: byt
             mounts.bind_descriptors(disk, disk, id_map=writable_layer_namespace(first_id))
     top, *below = layers
     mount_overlay(top.image, first_id, top.attributes, changes, below)
-    if _SOURCES not in os.listxattr(ROOT):  # later, such a file would be the service's own
+    # Files are hidden only in a new root. Later, a file of such a name would be the service's own.
+    if _SOURCES not in os.listxattr(ROOT):
         hide_files(instance, below)
     os.setxattr(ROOT, _SOURCES, sources)
     return mounts.detached_clone(Path(ROOT))

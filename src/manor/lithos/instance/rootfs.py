@@ -59,11 +59,14 @@ from manor.lithos.validation.volumes import volume_above
 # Each describes one layer, not the root.
 LISTINGS: Final = (f"/{LAYER_FILE}", f"/{ATTRIBUTES_FILE}", f"/{LINKS_FILE}", f"/{PIPES_FILE}", f"/{PRIVILEGES_FILE}")
 SHM: Final = "/dev/shm"
-SHM_BYTES: Final = 64 * 2**20  # Docker's default
-TTY_GROUP: Final = 5  # in every distribution
+# This is Docker's default size.
+SHM_BYTES: Final = 64 * 2**20
+# The group `tty` has this id in every distribution.
+TTY_GROUP: Final = 5
 BYTES_PER_INODE: Final = 4096
 CGROUP_VIEW: Final = "/sys/fs/cgroup"
-VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})  # those that a JVM reads
+# A container sees the controllers that a JVM reads.
+VISIBLE_V1_CONTROLLERS: Final = frozenset({"cpu", "cpuacct", "cpuset", "memory", "pids"})
 
 # This attribute of a kept root has the number of inodes that manor's own files and mount points take in the layer.
 FIRST_INODES: Final = "trusted.manor.first-inodes"
@@ -102,7 +105,8 @@ def assemble_rootfs(
         if instance.container.networks:
             root.add_docker_files()
         in_image = {}
-        for volume in sorted(instance.volumes, key=_has_subpath):  # before any mount hides a part of the image
+        # Volumes are seeded before any mount hides a part of the image.
+        for volume in sorted(instance.volumes, key=_has_subpath):
             root.seed(volume, instance)
             if isinstance(volume.volume, ImagePath):
                 source = open_inside(fd, volume.volume.path, os.O_PATH)
@@ -153,7 +157,8 @@ def enter_stage(stage: Path, instance: Instance) -> None:
     size = instance.writable_root_size
     mounts.mount("rootfs", stage, "tmpfs", MOUNT_FLAGS, f"mode=0700,size={size},nr_inodes={size // BYTES_PER_INODE}")
     os.chdir(stage)
-    os.umask(0o022)  # of this thread only
+    # The umask changes for this thread only.
+    os.umask(0o022)
 
 
 def hide_files(instance: Instance, below: Sequence[Layer]) -> None:
@@ -213,7 +218,8 @@ def _mount_own_devices(stage: Path, shared: Path, first_id: int) -> Path:
     mounts.mount("dev", devices, "tmpfs", mounts.MS_NOSUID, f"mode=1775,gid={first_id},size=1m,nr_inodes=256")
     fill_devices(devices)
     (devices / "mqueue").mkdir()
-    os.chown(devices / "pts", 0, first_id + TTY_GROUP)  # see mount_devices() in init.c
+    # mount_devices() in init.c takes the group of the terminals from this directory.
+    os.chown(devices / "pts", 0, first_id + TTY_GROUP)
     init = posixpath.basename(INIT_INSIDE)
     with closing_fd(os.open(devices / init, os.O_CREAT, 0o755)) as target:
         bind_source((str(shared), init), target, read_only=True)
@@ -297,10 +303,12 @@ class _Root:
 
     def _open_file(self, path: str) -> int:
         with contextlib.suppress(FileNotFoundError):
-            return open_inside(self._fd, path, os.O_PATH | os.O_NOFOLLOW)  # a mount can cover a symlink itself
+            # The symlink is not followed, because a mount can cover the link itself.
+            return open_inside(self._fd, path, os.O_PATH | os.O_NOFOLLOW)
         with closing_fd(self.open_directory(posixpath.dirname(path))) as parent:
             name, flags = posixpath.basename(path), os.O_CREAT | os.O_EXCL
-            with contextlib.suppress(OSError):  # the mount hides its owner, so only a volume needs the slower way
+            # The mount will hide the file's owner, so the slower way below is needed only inside a volume.
+            with contextlib.suppress(OSError):
                 return os.open(name, flags, 0o644, dir_fd=parent)
             with self._as_container_root():
                 return os.open(name, flags, 0o644, dir_fd=parent)
@@ -356,7 +364,8 @@ class _Root:
             except IdMappingUnsupported:
                 if not isinstance(planned.volume, Readonly):
                     raise
-                bind_source(source, target, read_only=True)  # world-readable files still serve
+                # Without an id mapping, the container can still read the world-readable files.
+                bind_source(source, target, read_only=True)
         if isinstance(planned.volume, SecretFile) and planned.volume.mode & 0o111:
             self._allow_execution(place)
 
@@ -391,9 +400,11 @@ def _cgroup_view(stage: Path, cgroup: str, layout: cgroups.Layout) -> Source:
         if hierarchy.is_v2 or VISIBLE_V1_CONTROLLERS.isdisjoint(hierarchy.controllers):
             continue
         name = ",".join(hierarchy.controllers)
-        has_own = any(one in CONTROLLERS for one in hierarchy.controllers)  # in cpuset it stays with the master
+        # In other hierarchies, such as cpuset, the container stays in the master's cgroup.
+        has_own = any(one in CONTROLLERS for one in hierarchy.controllers)
         os.mkdir(f"cgroup/{name}")
-        with contextlib.suppress(FileNotFoundError):  # the machine is itself a container that sees only a subtree
+        # The path is missing if the machine is itself a container that sees only a subtree.
+        with contextlib.suppress(FileNotFoundError):
             mounts.bind(f"{hierarchy.path}{cgroup if has_own else _master_cgroups()[name]}", f"cgroup/{name}")
         for controller in set(hierarchy.controllers) - {name}:
             os.symlink(name, f"cgroup/{controller}")

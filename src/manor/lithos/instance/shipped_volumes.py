@@ -97,16 +97,22 @@ class _User(msgspec.Struct, frozen=True, kw_only=True):
 class _Record(msgspec.Struct, kw_only=True):
     """VOLUMES_DIR/.shipped/NAME/record.json. Without it, files that equal the shipped ones count as shipped."""
 
-    inode: int = 0  # of the directory that it describes, which `manor volumes` may replace
+    # The inode identifies the described directory, which `manor volumes` may replace.
+    inode: int = 0
     shipped: Listing = {}
-    tracked: set[str] = set()  # those of `shipped` that were under version control
-    left: Listing = {}  # see `Update`
-    private: dict[str, Attributes] = {}  # likewise
+    # These paths of `shipped` were under version control.
+    tracked: set[str] = set()
+    # `Update` explains `left` and `private`.
+    left: Listing = {}
+    private: dict[str, Attributes] = {}
     history: dict[str, FileHistory] = {}
-    rewritten: set[str] = set()  # written to since a container that is gone, such as a job, brought its version
+    # These files were written to after a container that is gone, such as a job, shipped its version of them.
+    rewritten: set[str] = set()
     is_updating: bool = False
-    mount_points: set[str] = set()  # created by lithos, so not the service's writes
-    users: list[_User] = []  # oldest first
+    # lithos created these mount points, so they do not count as the service's writes.
+    mount_points: set[str] = set()
+    # The oldest user comes first.
+    users: list[_User] = []
 
 
 @dataclass(slots=True)
@@ -163,7 +169,8 @@ class _ShippedVolume:
             return {path: entry for path, entry in shipped.items() if _has_path(new, path) or not _has_path(old, path)}
 
     def write(self, record: _Record) -> None:
-        text = json.dumps(msgspec.to_builtins(record))  # msgspec refuses file names that are not UTF-8
+        # The json module is used because msgspec refuses file names that are not UTF-8.
+        text = json.dumps(msgspec.to_builtins(record))
         write_whole(self.state / "record.json", text.encode(), mode=0o600, durable=True)
 
     def keep_if_written(self, record: _Record) -> None:
@@ -177,7 +184,8 @@ class _ShippedVolume:
         with closing_fd(os.open(self.directory, os.O_PATH)) as top:
             try:
                 return has_changes(top, record.shipped, record.mount_points)
-            except (FileNotFoundError, NotADirectoryError):  # deleted while we looked
+            except (FileNotFoundError, NotADirectoryError):
+                # A file was deleted during the scan, which is a write too.
                 return True
 
     def ensure_marks(self, record: _Record) -> None:
@@ -428,7 +436,8 @@ def check_shipped_volumes(watched: Path) -> None:
             with locked_directory(volume.state, fcntl.LOCK_EX | fcntl.LOCK_NB):
                 if not _check(volume):
                     link.unlink()
-        except BlockingIOError:  # a container is starting
+        except BlockingIOError:
+            # A starting container holds the lock.
             continue
         except OSError as error:
             log.error("cannot check the shipped files in %s: %s", os.path.realpath(link), error)
@@ -439,7 +448,8 @@ def check_shipped_volumes(watched: Path) -> None:
 def _check(volume: _ShippedVolume) -> bool:
     """Return whether the volume still has users."""
     record = volume.read()
-    users = _existing(record.users)  # first, so that the last writes of the others are seen below
+    # The users are listed first, so that the check below sees the last writes of those that are gone.
+    users = _existing(record.users)
     volume.keep_if_written(record)
     volume.ensure_marks(record)
     if users and (users[-1] != record.users[-1] or record.is_updating):

@@ -70,7 +70,8 @@ class MasterProcess:
         open_log(config, places.logs, level=log_level, to_stderr=log_stderr, is_master=True)
         try:
             self._lock = MasterLock.take(places.pid_file)
-            for path in places.runtime.glob(f"{UNFINISHED}*"):  # a master was killed while it wrote
+            # A master that was killed while writing leaves unfinished files.
+            for path in places.runtime.glob(f"{UNFINISHED}*"):
                 path.unlink(missing_ok=True)
             join_group(self._host)
         except Fatal as error:
@@ -100,7 +101,8 @@ class MasterProcess:
             try:
                 make_bridge(host.config)
             except Fatal as error:
-                log.error("%s", error)  # starts that need it fail, and say so
+                # The master carries on. A start that needs the bridge fails with its own error.
+                log.error("%s", error)
         metrics = self._metrics = Metrics(self._places.metrics, _count_entries(configured))
         master = Master(
             host,
@@ -142,7 +144,8 @@ class MasterProcess:
     def prepare_execution(self) -> None:
         """Keep the sockets and the lock open across exec. Pending signals are left to the new loop."""
         notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
-        notify("EXTEND_TIMEOUT_USEC=900000000")  # as long as a start may take; otherwise the watchdog keeps counting
+        # The reload gets as much time as a start. Otherwise systemd's watchdog would keep counting.
+        notify("EXTEND_TIMEOUT_USEC=900000000")
         self._sockets.let_inherit()
         self._notices.let_inherit()
         self._lock.let_inherit()
@@ -175,7 +178,8 @@ class MasterProcess:
         if not master.take(aims):
             return False
         self._configured = configured
-        in_use = {InstanceName.parse(name).cgroup for name in (*aims.instances, *aims.broken)}  # or about to be
+        # A cgroup also counts as in use if its instance is about to start.
+        in_use = {InstanceName.parse(name).cgroup for name in (*aims.instances, *aims.broken)}
         self._clear_groups(self._groups() - in_use, aims)
         notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
         notify("READY=1")
@@ -294,7 +298,8 @@ def _is_abandoned(record: Record) -> bool:
 
 def _compile_default_filter(directory: Path) -> None:
     """Compile the default seccomp filter during startup, so that the first containers need not wait for it."""
-    with contextlib.suppress(OSError, seccomp.BadProfile):  # a start tries again, and reports it
+    # After a failure, a container's start tries again and reports the error.
+    with contextlib.suppress(OSError, seccomp.BadProfile):
         seccomp.filter_file(seccomp_allowlist.DEFAULT_PROFILE, directory)
 
 

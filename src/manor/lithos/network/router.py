@@ -64,17 +64,20 @@ from manor.lithos.network.temporary_services import TemporaryServices, merge_map
 from manor.model.network.service_map import ServiceMap
 from manor.model.network.status import ClosedPort
 
-FIRST_LINK_GROUP: Final = 0x4C00_0000  # far from the small numbers that administrators use
-JOIN_WITHIN_S: Final = 30.0  # for the start of the container that creates a shared namespace
+# Link groups start far from the small numbers that administrators use.
+FIRST_LINK_GROUP: Final = 0x4C00_0000
+# A container waits this long for the start of the one that creates their shared namespace.
+JOIN_WITHIN_S: Final = 30.0
 JOIN_POLL_S: Final = 0.1
 
 
 class _History(msgspec.Struct, frozen=True, kw_only=True):
     """history.json: what earlier reconciliations have seen, and no later one can find out. It is only ever replaced."""
 
-    holds: dict[str, Hold] = {}  # by virtual IP
-    listening: set[str] = set()  # container ids
-    admitted: set[str] | None = None  # container ids; None if unknown
+    # `holds` is keyed by virtual IP. The sets contain container ids, and `admitted` is None if unknown.
+    holds: dict[str, Hold] = {}
+    listening: set[str] = set()
+    admitted: set[str] | None = None
 
 
 class _Applied(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,20 +88,25 @@ class _Applied(msgspec.Struct, frozen=True, kw_only=True):
 
     map_stamp: str = ""
     ruleset: Ruleset = Ruleset()
-    groups: dict[str, int] = {}  # by `Access.key`
-    names: dict[str, dict[str, str]] = {}  # by `Access.key`
-    tasks: dict[str, list[str]] = {}  # by virtual IP
-    instance_names: dict[str, InstanceNames] = {}  # by virtual IP
-    listening: set[str] = set()  # container ids
+    # `groups` and `names` are keyed by `Access.key`; `tasks`, `instance_names` and `holds` by virtual IP.
+    groups: dict[str, int] = {}
+    names: dict[str, dict[str, str]] = {}
+    tasks: dict[str, list[str]] = {}
+    instance_names: dict[str, InstanceNames] = {}
+    # This set contains container ids.
+    listening: set[str] = set()
     dead: list[str] = []
-    dead_networks: list[str] = []  # whose connections were ended
-    udp: set[str] = set()  # every UDP frontend, pool and published port, with where it leads
+    # The connections of these networks have been closed.
+    dead_networks: list[str] = []
+    # This lists every UDP frontend, pool and published port, with its destination.
+    udp: set[str] = set()
     overlay: Overlay | None = None
     overlay_error: str = ""
     published: list[tuple[str, int]] = []
-    holds: dict[str, Hold] = {}  # by virtual IP
+    holds: dict[str, Hold] = {}
     relay_port: int | None = None
-    unallowed: list[ClosedPort] = []  # of `published`
+    # These ports of `published` are not allowed.
+    unallowed: list[ClosedPort] = []
 
 
 class Router:
@@ -158,7 +166,8 @@ class Router:
             group = applied.groups.get(key) or self._choose_group(key)
             record = msgspec.structs.replace(record, link_group=group, hostname=hostname)
             self._records.write(record)
-            unsupervised = record.owner == "cmd"  # there may be no supervisor to restore deleted rules
+            # A command may run without a supervisor that would restore deleted rules.
+            unsupervised = record.owner == "cmd"
             if unsupervised or key not in applied.groups or applied.map_stamp != self.map_stamp():
                 applied = self._reconcile(applied, verify=unsupervised)[0]
             with contextlib.ExitStack() as on_error:
@@ -216,7 +225,8 @@ class Router:
     def reconcile(self, *, verify: bool = False) -> Routes:
         """Apply what has changed. With `verify`, also restore the rules, routes and settings that are gone."""
         with self._locked():
-            if not self._is_needed() and not any(self._directory.iterdir()):  # a self-test has just undone everything
+            # The directory is empty if a self-test has just undone everything.
+            if not self._is_needed() and not any(self._directory.iterdir()):
                 self._directory.rmdir()
                 return Routes(None, [], [])
             return self._reconcile(self._read_applied(), verify=verify)[1]
@@ -245,7 +255,8 @@ class Router:
             self._temporary_file.unlink()
             old = self._read_applied()
             if old.overlay is not None and self._cluster_map(self.map_stamp()).tunnel_port is None:
-                with contextlib.suppress(OSError):  # it was never added
+                # The route may never have been added.
+                with contextlib.suppress(OSError):
                     change_route(Change.DELETE, old.overlay.local.subnet, "lo", scope=SCOPE_LINK)
             if self._is_needed():
                 self._reconcile(old, verify=False)
@@ -262,9 +273,11 @@ class Router:
             self._name_service.stop()
             host_firewall.close_firewall()
             apply_overlay(self._config, None, None)
-            with contextlib.suppress(OSError):  # the ruleset was flushed
+            # The table is already gone if the ruleset was flushed.
+            with contextlib.suppress(OSError):
                 nftables.run(f"delete table {TABLE}")
-            with contextlib.suppress(OSError):  # it was never added
+            # The address may never have been added.
+            with contextlib.suppress(OSError):
                 netlink.delete_loopback_address(gateway_address(self._config))
             shutil.rmtree(self._directory, ignore_errors=True)
             self._relay.stop()
@@ -277,7 +290,8 @@ class Router:
             old = msgspec.structs.replace(old, ruleset=Ruleset())
         new, routes = self._plan(services, stamp, records, old, verify=verify)
         if new != old or verify:
-            if has_changed := new != old:  # after a failure from here on, the kernel's state is unknown
+            # The cache is deleted first, because a failure below leaves the kernel's state unknown.
+            if has_changed := new != old:
                 self._applied_file.unlink(missing_ok=True)
             self._load(old.ruleset, new.ruleset, routes)
             self._relay.retire_others(new.relay_port, new.holds)
@@ -404,7 +418,8 @@ class Router:
     def _restore_name_service(self, record: Record) -> None:
         try:
             self._name_service.restore(self._places.files_of(record.id), record)
-        except OSError as error:  # one container must not hold up the routes of all
+        except OSError as error:
+            # One container must not hold up the routes of all others.
             log.error("cannot serve DNS to %s: %s", record.name, error.strerror or error)
 
     def _live_records(self) -> list[Record]:
@@ -466,7 +481,8 @@ class Router:
     def _write_history(self, history: _History) -> None:
         try:
             write_whole(self._history_file, msgspec.json.encode(history))
-        except OSError as error:  # the routes must be updated regardless
+        except OSError as error:
+            # The routes must be updated even without a history.
             log.error("cannot write %s: %s", self._history_file, error.strerror or error)
 
     def _hosts_of(self, record: Record) -> Path:
@@ -518,7 +534,8 @@ def _table_is_intact(ruleset: Ruleset) -> bool:
         if f"table {TABLE}" in nftables.run("list tables").splitlines():
             raise
         return False
-    if digests := list(ruleset.elements.get(DIGEST_SET, ())):  # an earlier release wrote none
+    # A table written by an earlier release has no digests.
+    if digests := list(ruleset.elements.get(DIGEST_SET, ())):
         if f"set {DIGEST_SET} " not in listed:
             return False
         if re.findall("0x[0-9a-f]{8}", nftables.run(f"list set {TABLE} {DIGEST_SET}", with_elements=True)) != digests:
@@ -547,7 +564,8 @@ def _read_sandbox(path: Path, _stamp: str) -> SandboxConfig:
         return SandboxConfig()
 
 
-@lru_cache(maxsize=1024)  # once, not at every update
+# The cache makes each warning appear once, instead of at every update.
+@lru_cache(maxsize=1024)
 def _warn_not_allowed(sandbox: str, network: str) -> None:
     log.warning(
         "sandbox `%s` may not join the network `%s`; add it to the sandbox's `allow-networks`", sandbox, network

@@ -45,7 +45,8 @@ from manor.lithos.self_test.protocol import (
 )
 from manor.model.network.service_map import NODE_PORTS, ServiceMap
 
-PATIENCE_S: Final = 2.0  # on an idle machine
+# This patience applies to an idle machine.
+PATIENCE_S: Final = 2.0
 PATIENCE_MAX_S: Final = 30.0
 POLL_S: Final = 0.1
 LOCKED_WITHIN_S: Final = 90
@@ -67,18 +68,21 @@ def serve(host: Host) -> None:
 
         def finish() -> None:
             signal.alarm(0)
-            if is_still_ours():  # the watchdog calls this a second time
+            # The watchdog calls this function a second time.
+            if is_still_ours():
                 session.clean_up()
                 remove_tree(host.places.self_test)
 
-        session.clean_up()  # after a power loss
+        # A power loss may have left the remains of an earlier self-test.
+        session.clean_up()
         with undoing(finish):
             process.set_child_subreaper()
             for line in itertools.chain([first], sys.stdin.buffer):
                 _limit(LIFETIME_S, "a check hangs")
                 response = session.respond(msgspec.json.decode(line, type=Request))
                 print(msgspec.json.encode(response).decode(), flush=True)
-                _limit(LOCKED_WITHIN_S + 10 * _patience_s(), _NO_REQUEST)  # the client may be waiting for other nodes
+                # The limit is long, because the client may be waiting for other nodes.
+                _limit(LOCKED_WITHIN_S + 10 * _patience_s(), _NO_REQUEST)
 
 
 def _limit(within_s: float, cause: str) -> None:
@@ -208,9 +212,11 @@ def _adopt_apparmor_profile(supervisor: int) -> None:
     own = Path("/proc/thread-self/attr/apparmor/current")
     try:
         label = Path(f"/proc/{supervisor}/attr/apparmor/current").read_text()
-    except OSError:  # AppArmor is not enabled
+    except OSError:
+        # AppArmor is not enabled.
         return
-    if label.strip() != "unconfined" and label != own.read_text():  # a confined `manor doctor` cannot become that
+    # A confined `manor doctor` cannot switch to `unconfined`.
+    if label.strip() != "unconfined" and label != own.read_text():
         profile = label.strip().partition(" (")[0]
         try:
             own.write_text(f"changeprofile {profile}")

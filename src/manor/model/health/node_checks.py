@@ -19,11 +19,14 @@ from manor.model.views.held_services import has_startable_data, may_start
 
 USAGE_WARNING: Final = 0.90
 USAGE_CRITICAL: Final = 0.97
-CLOCK_SKEW_S: Final = 5.0  # more than a node report can be under way
-CLOCK_CRITICAL_S: Final = 60.0  # signed requests are refused beyond it; also more than the age of a sample
+# The tolerated skew is longer than a node report can be in transit.
+CLOCK_SKEW_S: Final = 5.0
+# Signed requests are refused beyond this skew, which also exceeds the age of any sample.
+CLOCK_CRITICAL_S: Final = 60.0
 DRAINED_MS: Final = 86_400_000
 _LAYERS_NAMED_MAX: Final = 3
-_NAMED_LAYER_BYTES_MIN: Final = 32 * 2**20  # an empty layer can take half of this
+# Smaller layers are not named, because even an empty one can take half of this.
+_NAMED_LAYER_BYTES_MIN: Final = 32 * 2**20
 CRITICAL_DOMAINS: Final = ("scheduler", "renderer", "disk")
 
 _RELIEVE: Final = "Limit or move what uses most, or add a node. `manor top` lists a project's processes."

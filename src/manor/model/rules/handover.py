@@ -22,8 +22,10 @@ from manor.model.rules.daemon_ports import routes_with_ports
 from manor.model.rules.nodes import Node
 from manor.model.rules.role import RoleRound
 
-_RELOAD_MS: Final = 10_000  # for the report, the schedule and the reload of nginx on a busy node
-_LATE_RELOAD_MS: Final = 60_000  # one broken node must not hold up the update for ever
+# This allows for the report, the schedule and the reload of nginx on a busy node.
+_RELOAD_MS: Final = 10_000
+# This limit keeps one broken node from holding up the update for ever.
+_LATE_RELOAD_MS: Final = 60_000
 
 
 class _Handover(NamedTuple):
@@ -42,7 +44,8 @@ def awaits_successor(role: RoleRound, daemon: str) -> bool:
 def awaits_ingress(role: RoleRound) -> bool:
     """Return whether the update must not end yet, because that would stop a daemon that may still get requests."""
     update = role.state.update
-    if update is None or role.declaration.update.strategy == "blue-green":  # which has `keep-old`
+    # A blue-green update keeps the old instances for `keep-old` anyway.
+    if update is None or role.declaration.update.strategy == "blue-green":
         return False
     removed = role.state.slots[update.shrinking].daemons.keys() - role.state.slots[update.growing].daemons.keys()
     successors = (new for _, old, new in _handovers(role) if old in removed and role.state.place.get(old))

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from manor.model.round_input import InputNode
 
 READY = "ready"
-COMPLETED = "completed"  # it has exited with 0 and stays stopped
+# A completed instance has exited with 0 and stays stopped.
+COMPLETED = "completed"
 
 _NO_REPORT = InputReport(instances={})
 _NO_BACKUPS = BackupReport()
@@ -46,38 +47,58 @@ class Node(msgspec.Struct, frozen=True):
     """One node as this round sees it."""
 
     host: str
-    state: str  # alive, unmanaged, suspect, dead
-    mode: str  # active, drain, maintenance
-    leaves_at_once: bool  # its drain has a deadline that has passed
-    reported: bool  # without a report its labels, images and instances are not known, not empty
+    # The state is `alive`, `unmanaged`, `suspect` or `dead`. The mode is `active`, `drain` or `maintenance`.
+    state: str
+    mode: str
+    # A node leaves at once when the deadline of its drain has passed.
+    leaves_at_once: bool
+    # Without a report, the node's labels, images and instances are unknown rather than empty.
+    reported: bool
     labels: dict[str, str]
-    capacity: Mapping[str, float]  # excludes reserved amounts; unlisted resources are unlimited
+    # The capacity excludes the reserved amounts. A resource that is not listed is unlimited.
+    capacity: Mapping[str, float]
     reserved_ports: tuple[PortRange, ...]
     sandboxes: Mapping[str, Sandbox]
-    instances: Mapping[str, Instance] | None  # by `SANDBOX/PROCESS.N`; None: there is no lithos
+    # Instances are keyed by `SANDBOX/PROCESS.N`. The value is None if the node has no lithos.
+    instances: Mapping[str, Instance] | None
     jobs: Mapping[str, Job]
-    roles: Mapping[str, RoleReport]  # how their configuration was applied
-    schedule: str | None = None  # hash of the schedule it has stored
+    # This says how the configuration of each role was applied.
+    roles: Mapping[str, RoleReport]
+    # This is the hash of the schedule that the node has stored.
+    schedule: str | None = None
     protocol: int = PROTOCOL
-    id: str = ""  # of the machine
+    # This is the machine id.
+    id: str = ""
     boot_id: str = ""
-    former_ids: tuple[str, ...] = ()  # dead members with the same host name, as after a reinstall
-    container_format: int = CONTAINER_FORMAT  # the newest that its lithos reads
-    architecture: str = ""  # empty if it reports none
-    prepared_images: Sequence[str] | None = None  # `SANDBOX/IMAGE`; None if its lithos prepares none
-    off_site_backups: Mapping[str, OffSiteBackup] = {}  # the newest of each volume
-    repository_since: int = 0  # earlier off-site backups went to another repository
-    volume_operations: Mapping[str, Progress] = {}  # by id
+    # These are dead members with the same host name, as after a reinstall.
+    former_ids: tuple[str, ...] = ()
+    # This is the newest format that the node's lithos reads.
+    container_format: int = CONTAINER_FORMAT
+    # The architecture is empty if the node reports none.
+    architecture: str = ""
+    # Images are named `SANDBOX/IMAGE`. The value is None if the node's lithos prepares none.
+    prepared_images: Sequence[str] | None = None
+    # This has the newest backup of each volume. Those from before `repository_since` went to another repository.
+    off_site_backups: Mapping[str, OffSiteBackup] = {}
+    repository_since: int = 0
+    volume_operations: Mapping[str, Progress] = {}
     ingress: IngressStatus = _NO_INGRESS
-    reported_ts: int = 0  # by the leader's clock
+    # This time is taken from the leader's clock.
+    reported_ts: int = 0
     storage: StorageReport | None = None
-    commands: Mapping[str, CommandContainer] = {}  # by instance name
-    supervisor_stopped: bool = False  # so it starts no container
-    abandoned_locks: Sequence[str] = ()  # by id
-    continuous_backups: Mapping[str, ContinuousBackup] = {}  # by volume
+    # Commands are keyed by instance name.
+    commands: Mapping[str, CommandContainer] = {}
+    # A node whose supervisor is stopped starts no container.
+    supervisor_stopped: bool = False
+    # The locks are listed by id.
+    abandoned_locks: Sequence[str] = ()
+    # The backups are keyed by volume.
+    continuous_backups: Mapping[str, ContinuousBackup] = {}
     is_repository_local: bool = False
-    data_observations: Mapping[str, DataObservation] | None = None  # by sandbox; None if it makes none
-    voided_backups: Mapping[str, int] = {}  # see `BackupReport`
+    # Observations are keyed by sandbox. The value is None if the node makes none.
+    data_observations: Mapping[str, DataObservation] | None = None
+    # `BackupReport` explains voided backups.
+    voided_backups: Mapping[str, int] = {}
     layers: Mapping[str, LayerUsage] = {}
 
     @property

@@ -55,20 +55,28 @@ class RoleRound:
     wanted: dict[str, int] = field(default_factory=dict)
     hosts: dict[str, dict[str, int]] = field(default_factory=dict)
     why: dict[str, str] = field(default_factory=dict)
-    held_back: set[str] = field(default_factory=set, kw_only=True)  # daemons whose count is 0 until they may start
+    # The count of these daemons is 0 until they may start.
+    held_back: set[str] = field(default_factory=set, kw_only=True)
 
     wait: Wait | None = None
-    next_runs: dict[str, int] = field(default_factory=dict)  # command -> its next due time
-    from_release: bool = False  # `role` comes from the releases in the slots, not from roles.yaml
-    partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)  # linked by `with`
-    complete: bool = False  # its update only waits for those of its partners
-    pins: dict[str, VolumePin] = field(default_factory=dict)  # of the whole cluster
+    # This has the next due time of each command.
+    next_runs: dict[str, int] = field(default_factory=dict)
+    # If this is true, `role` comes from the releases in the slots instead of roles.yaml.
+    from_release: bool = False
+    # Partners are the roles linked by `with`. An update is `complete` when it waits only for theirs.
+    partners: list[RoleRound] = field(default_factory=list, repr=False, compare=False)
+    complete: bool = False
+    # These are the pins of the whole cluster.
+    pins: dict[str, VolumePin] = field(default_factory=dict)
 
     # The generation at which each of these volumes was deleted.
     deleted_volumes: Mapping[str, int] = field(default_factory=dict, kw_only=True)
-    unpinned: dict[str, str] = field(default_factory=dict)  # volume -> why it has no node yet
-    members: int = 1  # of the cluster
-    up_to_date: frozenset[str] = frozenset()  # the nodes that have stored the previous schedule
+    # This says why each of these volumes has no node yet.
+    unpinned: dict[str, str] = field(default_factory=dict)
+    # This counts the members of the cluster.
+    members: int = 1
+    # These nodes have stored the previous schedule.
+    up_to_date: frozenset[str] = frozenset()
 
     # Whether a majority must store a job before it starts. That is off where a minority may lead.
     awaits_majority: bool = False
@@ -178,7 +186,8 @@ class RoleRound:
 
     def suffix(self, daemon: str, slot: str) -> str:
         """Return `a` or `b`, the end of the daemon's entry name. An unchanged daemon keeps it from slot to slot."""
-        if slot not in self.state.slots:  # it was dropped
+        # A slot is missing once it has been dropped.
+        if slot not in self.state.slots:
             return other_slot(self.suffix(daemon, self.state.slot))
         return self.state.slots[slot].suffixes.get(daemon, slot)
 

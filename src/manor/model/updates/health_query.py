@@ -22,8 +22,10 @@ from manor.model.rules.waits import Wait, WaitKind
 
 FAILURES_MAX: Final = 3.0
 FAILURES: Final = 'sum(increase(lithos_failures_total{{sandbox="{sandbox}",process=~"$new"}}[1m]))'
-RETIRED_WITHIN_MS: Final = 3_000  # until the last request or failure of a stopped instance is in the metrics
-WINDOW_MS_MIN: Final = 4_000  # two of cantal's samples
+# The last request or failure of a stopped instance reaches the metrics within this time.
+RETIRED_WITHIN_MS: Final = 3_000
+# A window must span two of cantal's samples.
+WINDOW_MS_MIN: Final = 4_000
 _NEW_RANGE: Final = re.compile(r"(?P<selector>\$new[^}]*\}\s*\[)\s*(?P<window>(?:[0-9]+(?:ms|[smhdw]))+)")
 
 
@@ -85,7 +87,8 @@ def _own_samples_only(role: RoleRound, query: str) -> str | None:
 
 def _shortened(query: str, at_most_ms: int) -> str:
     at_most_ms = max(at_most_ms, WINDOW_MS_MIN)
-    window_s = 1 << (at_most_ms // 1000).bit_length() - 1  # in powers of two: each new query is a new schedule
+    # The window is rounded down to a power of two, because each new query causes a new schedule.
+    window_s = 1 << (at_most_ms // 1000).bit_length() - 1
 
     def shorten(found: re.Match[str]) -> str:
         return found[0] if parse_duration(found["window"]) * 1000 <= at_most_ms else f"{found['selector']}{window_s}s"
@@ -98,7 +101,8 @@ def why_unhealthy(role: RoleRound) -> str | None:
     health, value = role.declaration.update.health, role.load("health")
     most = health.max if health is not None else FAILURES_MAX
     if value is not None and value > most and health_query(role):
-        if health is None:  # `increase` extrapolates, so the value is no whole number
+        # The default query's value is not shown, because `increase` extrapolates it to a fraction.
+        if health is None:
             return "its new instances keep failing"
         return f"{value:g} failures, at most {most:g} are allowed"
     if health is None and _has_crash_loop(role):

@@ -14,17 +14,23 @@ from manor.model.volumes.replication import HeldVolume, PoolHealth, Stage, Stora
 
 
 class ReplicatedVolume(msgspec.Struct, frozen=True, kw_only=True):
-    name: str  # SANDBOX/NAME
+    # The name has the form `SANDBOX/NAME`.
+    name: str
     node: str
     image: str = ""
     size: int = 0
     used_percent: int = 0
-    is_attached: bool = False  # containers may mount it on that node
-    pending: str = ""  # what is under way; empty once it is attached, and as declared
-    error: str = ""  # why that does not advance
-    waits_for: str = ""  # what must happen first, such as the end of a backup
-    obstacle: str = ""  # why it could not fail over
-    is_damaged: bool = False  # its node has observed that; `error` says how
+    # Once the volume is attached, containers may mount it on that node.
+    is_attached: bool = False
+    # `pending` says what is under way, and `error` why it does not advance. Both are empty when nothing is to do.
+    pending: str = ""
+    error: str = ""
+    # This says what must happen first, such as the end of a backup.
+    waits_for: str = ""
+    # This says why the volume could not fail over.
+    obstacle: str = ""
+    # If the volume's node has observed damage, `error` describes it.
+    is_damaged: bool = False
 
 
 class StorageOverview(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,8 +38,10 @@ class StorageOverview(msgspec.Struct, frozen=True, kw_only=True):
 
     enabled: bool
     servers: list[str]
-    pool: PoolHealth | None  # None until a node has observed it
-    unreachable: dict[str, str]  # live node -> why it could not attach a volume
+    # The pool is None until a node has observed it.
+    pool: PoolHealth | None
+    # This says, by live node, why it could not attach a volume.
+    unreachable: dict[str, str]
     volumes: list[ReplicatedVolume]
     unused_images: dict[str, int]
 
@@ -49,7 +57,8 @@ def describe_storage(schedule: Schedule, nodes: Mapping[str, NodeInfo]) -> Stora
     pool = min(pools, key=lambda pool: (bool(pool.error), pool.is_clean), default=None)
     servers = next((report.servers for report in reports.values() if report.pool is pool), [])
     silent = {name for name in servers if name in nodes and nodes[name].state in ("suspect", "dead")}
-    if pool is not None and silent:  # Ceph notices that later
+    # Silent nodes count as down at once, although Ceph notices them only later.
+    if pool is not None and silent:
         pool = msgspec.structs.replace(pool, down=sorted(silent.union(pool.down)), is_clean=False)
     declared = {
         f"{role.sandbox}/{name}": options

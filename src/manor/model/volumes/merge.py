@@ -36,7 +36,8 @@ def _latest(pins: Sequence[VolumePin]) -> VolumePin:
     # A pin stored by 1.0.0 or earlier may have no epoch.
     current = [pin for pin in pins if pin.epoch in (0, last_epoch)]
     winner = max(current, key=lambda pin: (pin.generation, pin.has_existed, not pin.swap, pin.host))
-    if winner.swap:  # an earlier leader may have seen more of the same operation
+    # An earlier leader may have seen this swap finish. If so, its pin is kept, with the winner's epoch.
+    if winner.swap:
         swapped = (pin for pin in pins if pin.epoch and pin.generation == winner.generation and not pin.swap)
         winner = replace(next(swapped, winner), epoch=winner.epoch)
     outvoted = max((pin.generation for pin in pins if pin.host != winner.host), default=-1)

@@ -20,14 +20,20 @@ class Phase(IntEnum):
     It only rises. It is stored as a plain number, so that a new phase cannot make a leader discard the state.
     """
 
-    PREPARING = 10  # the new content is staged while the services run
+    # The new content is staged while the services run.
+    PREPARING = 10
     STOPPING = 20
-    SEALING = 30  # the last changes are copied, and the staged content is made durable
-    COMMITTING = 40  # this decision and the next wait until a majority has stored them
+    # The last changes are copied, and the staged content is made durable.
+    SEALING = 30
+    # The decision to commit or to abort waits until a majority has stored it.
+    COMMITTING = 40
     ABORTING = 41
-    FAILED = 50  # nothing was changed
-    SWAPPING = 60  # every volume gets its new content, if need be after its node's next boot
-    CLEANING = 70  # the services run, and the sources of a move are deleted
+    # A failed operation has changed nothing.
+    FAILED = 50
+    # Every volume gets its new content, if need be after its node's next boot.
+    SWAPPING = 60
+    # The services run again, and the sources of a move are deleted.
+    CLEANING = 70
     DONE = 80
 
 
@@ -49,39 +55,55 @@ class Step(_Record, frozen=True, kw_only=True):
     """What happens to one volume."""
 
     volume: str
-    target: str  # the node that gets the content
-    source: str = ""  # of a move
-    generation: int = 0  # that the plan replaces; 0 if there was no such volume
-    lost: bool = False  # the plan assumed so
-    empty: bool = False  # it has no backup
+    # The node `target` gets the content. Only a move has a `source`.
+    target: str
+    source: str = ""
+    # The plan replaces this generation, which is 0 if there was no such volume.
+    generation: int = 0
+    # `lost` means that the plan assumed the volume to be lost, and `empty` that it has no backup.
+    lost: bool = False
+    empty: bool = False
 
 
 class Progress(_Record, frozen=True, kw_only=True):
     stage: int = Milestone.STARTED.value
     error: str = ""
-    deferred: list[str] = []  # volumes whose dump is loaded when their service is deployed
-    kept: dict[str, str] = {}  # volume -> the directory with its previous content
-    waits_for: str = ""  # the holder of a lock that the node needs
+    # The dumps of these volumes are loaded when their service is deployed.
+    deferred: list[str] = []
+    # This maps each volume to the directory with its previous content.
+    kept: dict[str, str] = {}
+    # This names the holder of a lock that the node needs.
+    waits_for: str = ""
 
 
 class Operation(_Record, frozen=True, kw_only=True):
-    reason: str  # such as "a move to b"
+    # The reason is a phrase such as "a move to b".
+    reason: str
     steps: list[Step]
-    request: str = ""  # a digest, by which a repeated command finds its operation
-    chosen_backups: dict[str, int] = {}  # volume -> the time of the backup that becomes its restore point
+    # A repeated command finds its operation by this digest.
+    request: str = ""
+    # This gives, by volume, the time of the backup that becomes its restore point.
+    chosen_backups: dict[str, int] = {}
     # The records are by volume, and come from its backup.
     mounts: dict[str, MountRecord] = {}
-    releases: dict[str, str] = {}  # likewise; see `Fill`
+    # The releases are also by volume, and come from its backup; see `Fill`.
+    releases: dict[str, str] = {}
     phase: int = Phase.PREPARING.value
     phase_ts: int = 0
-    epoch: int = 0  # of the leader that began the phase
-    stored_by: list[str] = []  # the nodes that have stored a decision
-    generation: int = 0  # that its volumes get; part of the decision, so that every leader commits alike
-    silent_ts: int | None = None  # since when a node has reported nothing about it
+    # This is the epoch of the leader that began the phase.
+    epoch: int = 0
+    # These nodes have stored the decision.
+    stored_by: list[str] = []
+    # The volumes get this generation. It is part of the decision, so that every leader commits the same one.
+    generation: int = 0
+    # A node has reported nothing about the operation since this time.
+    silent_ts: int | None = None
     error: str = ""
     deferred: list[str] = []
-    swapped: list[str] = []  # the volumes that have their new content
-    left_behind: list[str] = []  # those whose source has not reported the deletion of its copy
+    # These volumes have their new content.
+    swapped: list[str] = []
+    # The sources of these volumes have not reported the deletion of their copies.
+    left_behind: list[str] = []
     kept: dict[str, str] = {}
 
     @property

@@ -20,12 +20,17 @@ class Stage(IntEnum):
     Stored as a plain number, so that a new stage cannot make a leader discard the state.
     """
 
-    COPYING_IN = 10  # its services run on the node's own disk
-    SWITCHING_IN = 20  # they are stopped for the rest of the copy; a new volume starts here
-    INITIALIZING = 25  # its services start for the first time, and only what they flush is safe
+    # The volume's services still run on the node's own disk.
+    COPYING_IN = 10
+    # The services are stopped for the rest of the copy. A new volume starts at this stage.
+    SWITCHING_IN = 20
+    # The services start for the first time, and only what they flush is safe.
+    INITIALIZING = 25
     LIVE = 30
-    GROWING = 40  # they are stopped, because Ceph does not resize an RBD image that is mapped exclusively
-    COPYING_OUT = 50  # they run on the RBD image
+    # The services are stopped, because Ceph does not resize an RBD image that is mapped exclusively.
+    GROWING = 40
+    # The services still run on the RBD image.
+    COPYING_OUT = 50
     SWITCHING_OUT = 60
 
 
@@ -49,13 +54,20 @@ class Replication(_Record, frozen=True, kw_only=True):
     image: str
     size: int
     stage: int
-    previous_size: int = 0  # while it grows
-    error: str = ""  # why the last stage was given up
-    waits_for: str = ""  # what keeps the leader from stopping its services for the next stage
-    obstacle: str = ""  # why no other node could take over
-    failing_ts: int | None = None  # since when its node fails to attach it
-    copied_to: str = ""  # the last node that began to switch it to its disk, and may have retired the RBD image
-    lost_on: str = ""  # that node, once it is forgotten: the RBD image is then the newest copy after all
+    # The previous size is set while the volume grows.
+    previous_size: int = 0
+    # This says why the last stage was given up.
+    error: str = ""
+    # This says what keeps the leader from stopping the services for the next stage.
+    waits_for: str = ""
+    # This says why no other node could take over.
+    obstacle: str = ""
+    # The volume's node has failed to attach it since this time.
+    failing_ts: int | None = None
+    # This is the last node that began to switch the volume to its own disk. It may have retired the RBD image.
+    copied_to: str = ""
+    # This names that node once it is forgotten. The RBD image is then the newest copy after all.
+    lost_on: str = ""
 
     @property
     def is_local(self) -> bool:
@@ -83,37 +95,50 @@ class Assignment(_Record, frozen=True, kw_only=True):
     replication: Replication
     generation: int
     has_existed: bool
-    swap: str = ""  # a committed restore or load whose worker has not finished it
+    # This identifies a committed restore or load that its worker has not finished.
+    swap: str = ""
 
 
 class HeldVolume(_Record, frozen=True, kw_only=True):
     """A node's report on an RBD image that it has, wants, or is releasing."""
 
-    generation: int = 0  # of the assignment that `is_done` and `error` are about
+    # `is_done` and `error` refer to the assignment of this generation.
+    generation: int = 0
     is_done: bool = False
     error: str = ""
-    is_mapped: bool = False  # and it responds
-    is_usable: bool = False  # containers may mount it
-    exists: bool = False  # the RBD image has the volume's directory
-    is_busy: bool = False  # with a backup or an upload
+    # An image counts as mapped only if it responds, and as usable if containers may mount it.
+    is_mapped: bool = False
+    is_usable: bool = False
+    # This is true if the RBD image has the volume's directory.
+    exists: bool = False
+    # The volume is busy during a backup or an upload.
+    is_busy: bool = False
     size: int = 0
-    used_percent: int = 0  # of its space or inodes, rounded down to a multiple of 5
-    swapped: str = ""  # `Assignment.swap`, once that is done
-    kept: str = ""  # the directory with the content from before that
-    damage: int = 0  # a `Damage`, if that is the cause of `error`
+    # This is the share of space or inodes in use, rounded down to a multiple of 5.
+    used_percent: int = 0
+    # Once `Assignment.swap` is done, `swapped` repeats it, and `kept` is the directory with the previous content.
+    swapped: str = ""
+    kept: str = ""
+    # This is a `Damage`, if damage is the cause of `error`.
+    damage: int = 0
 
 
 class PoolHealth(_Record, frozen=True, kw_only=True):
     """The pool as one node has observed it."""
 
-    error: str = ""  # it cannot be written to or locked
-    down: list[str] = []  # storage nodes with a daemon that is down
-    is_clean: bool = False  # everything has all its copies
-    is_recovering: bool = False  # some daemon that is up lacks writes
+    # This says why the pool cannot be written to or locked.
+    error: str = ""
+    # These storage nodes have a daemon that is down.
+    down: list[str] = []
+    # The pool is clean if everything has all its copies, and recovering if a running daemon lacks writes.
+    is_clean: bool = False
+    is_recovering: bool = False
     is_nearly_full: bool = False
-    capacity: int = 0  # the most that all RBD images together may have
-    images: dict[str, int] = {}  # name -> size
-    unmapped: list[str] = []  # the RBD images that no responding client has open
+    # The capacity limits the total size of the RBD images. `images` has the size of each, by name.
+    capacity: int = 0
+    images: dict[str, int] = {}
+    # No responding client has these RBD images open.
+    unmapped: list[str] = []
 
     @property
     def unallocated(self) -> int:
@@ -133,12 +158,18 @@ class PoolHealth(_Record, frozen=True, kw_only=True):
 class StorageReport(_Record, frozen=True, kw_only=True):
     """Part of the report of a node on which storage is enabled."""
 
-    is_running: bool = True  # manor-storage.service
-    servers: list[str] = []  # the storage nodes; none for an external Ceph cluster
-    reserved_memory: int = 0  # for Ceph's daemons on this node
-    pool: PoolHealth | None = None  # three nodes observe it
-    held: dict[str, HeldVolume] = {}  # by RBD image
-    on_disk: list[str] = []  # replicated volumes of which the node's own disk has a copy too
+    # This is the state of manor-storage.service.
+    is_running: bool = True
+    # These are the storage nodes. An external Ceph cluster has none.
+    servers: list[str] = []
+    # This memory is reserved for Ceph's daemons on this node.
+    reserved_memory: int = 0
+    # Only three nodes observe the pool.
+    pool: PoolHealth | None = None
+    # The volumes are keyed by RBD image.
+    held: dict[str, HeldVolume] = {}
+    # The node's own disk also has a copy of these replicated volumes.
+    on_disk: list[str] = []
 
 
 def image_name(key: str, generation: int) -> str:

@@ -65,11 +65,16 @@ from manor.vagga.steps.python import installed_packages
 from manor.vagga.steps.step import DirectCopy, Divisible, Parts, Step
 
 FORMAT: Final = "vagga layer 2"
-INHERITED_MAX: Final = 60  # a base with more layers is used as one flattened layer
-ATTEMPTS: Final = 5  # per step, when its input files change while it runs
-_NEVER_LINKED: Final = ("etc/", "var/spool/")  # cron and Postfix distrust files with several hard links
-_HEAD: Final = "head"  # in place of a step's name; see `Step.head`
-LISTS: Final = "lists"  # package lists, stored with the final layer and copied beside the image
+# A base with more layers than this is used as one flattened layer.
+INHERITED_MAX: Final = 60
+# A step is tried this many times if its input files change while it runs.
+ATTEMPTS: Final = 5
+# cron and Postfix distrust files with several hard links.
+_NEVER_LINKED: Final = ("etc/", "var/spool/")
+# This takes the place of a step's name; see `Step.head`.
+_HEAD: Final = "head"
+# This directory of package lists is stored with the final layer, and copied beside the image.
+LISTS: Final = "lists"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,13 +108,15 @@ class Progress:
     below: str = ""
     layers: list[Layer] = field(default_factory=list)
     state: BuildState = field(default_factory=BuildState)
-    made_from: dict[str, str] = field(default_factory=dict)  # containers -> identities of their images
+    # This maps each container that was used to the identity of its image.
+    made_from: dict[str, str] = field(default_factory=dict)
     recipe: list[RecipeStep] = field(default_factory=list)
     timings: list[str] = field(default_factory=list)
     reused: int = 0
     made: int = 0
-    inherited: int = 0  # how many of `layers` come from `!Container`
-    shared: int = 0  # how many of `layers` precede the end of a shared `!Copy`
+    # `inherited` counts the layers from `!Container`, and `shared` those up to the end of a shared `!Copy`.
+    inherited: int = 0
+    shared: int = 0
 
     def add(self, layers: list[Layer]) -> None:
         self.layers += layers
@@ -291,7 +298,8 @@ class Builder:
             with exclusive_lock(order.store.steps / f".{key}.lock", f"does the same step: {title}"):
                 cached = [] if self._must_run(head, key) else find_step_layers(order.store, key)
                 done.add(cached or [self._make_step(key, title, log, head, number, counted)])
-        elif head is not None or len(done.layers) < 2:  # a read-only overlay needs two
+        # A read-only overlay needs at least two layers.
+        elif head is not None or len(done.layers) < 2:
             raise NotPlannable
         with self._mounted([layer.diff for layer in reversed(done.layers)]):
             plan = direct.plan(self._guest(number, None, log))
@@ -344,7 +352,8 @@ class Builder:
                         self._report(f"{error}\nThis shell sees what the step has left; `exit` ends it.", log)
                         guest.shell()
                     if isinstance(error, StepFailed) and (full := full_disk(place)):
-                        raise StepFailed(f"{error}; {full}") from error  # programs seldom say so clearly
+                        # Programs seldom say clearly that the disk is full.
+                        raise StepFailed(f"{error}; {full}") from error
                     raise
                 for action in guest.at_success:
                     action()
@@ -488,7 +497,8 @@ def finish(guest: BuildRoot, beside: Path) -> None:
         guest.remove(path)
     for path in guest.state.emptied:
         guest.empty_directory(path)
-    imported = guest.state.tools.get("image-temporary", {})  # an imported image keeps its own files and modes
+    # An imported image keeps its own temporary files and their modes.
+    imported = guest.state.tools.get("image-temporary", {})
     for path in TEMPORARY:
         for name in set(guest.list_directory(path)) - set(imported.get(path, ())):
             guest.remove(f"{path}/{name}")

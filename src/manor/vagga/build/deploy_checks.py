@@ -17,9 +17,12 @@ from manor.vagga.image_store.layers import get_layer
 from manor.vagga.image_store.store import Image, Store
 from manor.vagga.steps.image_config import IMAGE_CONFIG
 
-NAMED_MAX: Final = 3  # files named in one warning
-PYC_CHECKED_BY_HASH: Final = 1  # PEP 552: the lowest bit of the flags behind the magic number
-SYSTEM_PYTHON: Final = ("usr/lib/", "usr/share/")  # the distribution manages this bytecode
+# One warning names at most this many files.
+NAMED_MAX: Final = 3
+# This is the lowest bit of the flags that follow the magic number (PEP 552).
+PYC_CHECKED_BY_HASH: Final = 1
+# The distribution manages the bytecode in these directories.
+SYSTEM_PYTHON: Final = ("usr/lib/", "usr/share/")
 OPEN_DIRECTORIES: Final = ("tmp/", "var/tmp/", "dev/", "run/")
 
 
@@ -40,7 +43,8 @@ def find_warnings(store: Store, image: Image) -> Iterator[str]:
         if not (imported and name == IMAGE_CONFIG):
             yield from _config_warnings(root, name)
     if imported and names == [IMAGE_CONFIG]:
-        return  # a published image runs as it is
+        # A published image runs as it is.
+        return
     if any((root / "work").iterdir()):
         yield "there is something below /work, which is the project here and nothing in production; copy it elsewhere"
     base = get_layer(store, image.meta().layers[0])
@@ -59,12 +63,14 @@ def _config_warnings(root: Path, config: str) -> Iterator[str]:
     if not _is(root, value.executable, stat.S_ISREG):
         yield f"{config}: the executable `{value.executable}` is not in the image; install it or correct the path"
     if value.writable_root:
-        return  # lithos creates missing directories
+        # In a writable root, lithos creates missing directories.
+        return
     if not _is(root, value.workdir, stat.S_ISDIR):
         yield f"{config}: the work directory `{value.workdir}` is not in the image; add `!EnsureDir {value.workdir}`"
     for place in sorted(value.volumes):
         if place.startswith("/dev/"):
-            continue  # lithos makes /dev itself, with the mount points in it
+            # lithos makes /dev itself, with the mount points in it.
+            continue
         if not _is(root, place, lambda mode: stat.S_ISDIR(mode) or stat.S_ISREG(mode)):
             yield f"{config}: the mount point `{place}` is not in the image; add `!EnsureDir {place}`"
 

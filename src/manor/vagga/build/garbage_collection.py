@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 
 ALL_IDS: Final = ("0-65535",)
 DOWNLOADS_KEPT_S: Final = 30 * 86400.0
-TOOL_CACHES: Final = ("npm", "pip", "uv")  # managed by these tools, so removed only as a whole
+# These tools manage their own caches, so each cache is removed only as a whole.
+TOOL_CACHES: Final = ("npm", "pip", "uv")
 
 
 def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
@@ -59,7 +60,8 @@ def remove_paths(images: Images, paths: Sequence[Path]) -> list[str]:
             try:
                 remove_tree(rename_for_deletion(path))
             except (FileNotFoundError, BlockingIOError):
-                continue  # another process is removing it, or has just started to use it
+                # Another process is removing the path, or has just started to use it.
+                continue
             except OSError as error:
                 failures.append(f"{path}: {error.strerror}")
         return failures
@@ -196,7 +198,8 @@ def abandoned_stores() -> list[Path]:
 
 def _has_project(store: Path) -> bool:
     project = recorded_project(store)
-    if project is None:  # it is being created, or its deletion was interrupted
+    # A store without a project is being created, or its deletion was interrupted.
+    if project is None:
         return time.time() - store.stat().st_mtime < LEFT_BEHIND_S
     return project.exists() and find_store(project) == store
 
@@ -263,7 +266,8 @@ def _without_new_builds(images: Images) -> Iterator[set[str]]:
             except BlockingIOError:
                 being_built.add(name)
             except OSError:
-                continue  # no build can take this lock either
+                # No build can take this lock either.
+                continue
         yield being_built
 
 
@@ -271,7 +275,8 @@ def _clean(
     images: Images, actions: Sequence[str], at_least_s: float, being_built: set[str], *, dry_run: bool, as_json: bool
 ) -> int:
     store = images.store
-    before = time.time() - at_least_s  # also protects what other processes create from now on
+    # The cutoff also protects whatever other processes create during the cleanup.
+    before = time.time() - at_least_s
     wanted = [pair for action in actions for pair in _CHOICES[action](images)]
     reasons = {path: reason for path, reason in wanted if _used_at(path) < before}
     images.look_again()
@@ -328,9 +333,11 @@ def _unused(images: Images) -> Iterator[tuple[Path, str]]:
     wanted = set()
     for name in images.project.containers:
         found = None
-        with contextlib.suppress(ManorError):  # for example, a missing input file
+        # The lookup can fail, for example if an input file is missing.
+        with contextlib.suppress(ManorError):
             found = images.find(name)
-        if kept := found or images.store.current(name):  # in doubt, keep the current image
+        # If the wanted image is not found, the current one is kept.
+        if kept := found or images.store.current(name):
             wanted.add(kept.directory)
     for image in images.store.images():
         if image.name != SHARED_LAYER and image.directory not in wanted:

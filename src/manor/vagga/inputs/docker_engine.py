@@ -38,12 +38,14 @@ LAST_LINES: Final = 50
 MEDIA_TYPE: Final = "application/vnd.docker"
 SNAPSHOTTER: Final = "io.containerd.snapshotter.v1"
 GZIP_MAGIC: Final = b"\x1f\x8b"
-_API_WITH_SAVE_PLATFORM: Final = (1, 48)  # Docker 28
+# This API version came with Docker 28.
+_API_WITH_SAVE_PLATFORM: Final = (1, 48)
 _SLOW_EXPORT_S: Final = 1.0
 _PROBE_WITHIN_S: Final = 10.0
 _ADD_STEP: Final = re.compile(r"(?m)^#\d+ \[[^]\n]*\] (?:ONBUILD )?(ADD .*)")
 
-OnAdd = Callable[[str], None]  # gets each ADD that BuildKit reports, also from a base image's ONBUILD
+# This callback gets each ADD that BuildKit reports, including those from a base image's ONBUILD.
+OnAdd = Callable[[str], None]
 
 
 class IncompleteImage(PreparationError):
@@ -131,7 +133,8 @@ def build_into_layout(
     rewrite: Callable[[bytes], bytes] | None = None,
 ) -> None:
     """Build and export with an engine that `exports_layouts`. It sends only the layers that `layout` lacks."""
-    destination = str(layout.directory).replace('"', '""')  # the option is a line of CSV
+    # Quotes are doubled, because the option is a line of CSV.
+    destination = str(layout.directory).replace('"', '""')
     _build(
         [f'--output=type=oci,tar=false,compression=uncompressed,"dest={destination}"', *arguments],
         secret_values,
@@ -209,7 +212,8 @@ def _suggest_faster_builder(seconds: float) -> None:
     """Tell each user once. The builder does not change by itself, because buildah lacks some of Docker's features."""
     if is_quiet() or (cache := cache_directory()) is None:
         return
-    with contextlib.suppress(OSError):  # it exists
+    # If the marker file exists, the user has already been told.
+    with contextlib.suppress(OSError):
         Path(cache, "classic-store-noticed").touch(exist_ok=False)
         warn(
             f"Docker cannot push to this computer's loopback, so it exported the whole image in {seconds:.1f} s;"
@@ -225,7 +229,8 @@ def _build(
 ) -> None:
     command = ["docker", "buildx", "build", "--progress=plain", *arguments]
     variables = os.environ | {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", "BUILDX_GIT_INFO": "0"}
-    variables.setdefault("GOGC", "800")  # by default, garbage collection is a quarter of the cost of receiving a layer
+    # With Go's default, garbage collection is a quarter of the cost of receiving a layer.
+    variables.setdefault("GOGC", "800")
     last: deque[str] = deque(maxlen=LAST_LINES)
     with subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=variables
@@ -281,7 +286,8 @@ def read_saved_image(stream: IO[bytes], to: Path, layout: KeptLayout | None = No
     with tarfile.open(fileobj=stream, mode="r|", bufsize=1 << 16) as archive:
         for member in archive:
             directory, name = posixpath.split(member.name)
-            if member.issym():  # before Docker 25, a repeated layer
+            # Before Docker 25, a repeated layer is saved as a symlink.
+            if member.issym():
                 links[member.name] = posixpath.normpath(posixpath.join(directory, member.linkname))
             elif layout is not None and directory == BLOBS and layout.link_known(name, to):
                 digests[member.name] = name

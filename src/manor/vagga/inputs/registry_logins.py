@@ -14,9 +14,12 @@ import msgspec
 from manor.config.files import decode_text
 
 DOCKER_HUB: Final = "docker.io"
-HUB_SERVER: Final = "https://index.docker.io/v1/"  # the name under which Docker stores that login
-HELPER_WITHIN_S: Final = 60.0  # a keyring may ask for its password
-TOKEN_USER: Final = "<token>"  # a helper's way to say that the secret is an identity token
+# Docker stores the login for Docker Hub under this name.
+HUB_SERVER: Final = "https://index.docker.io/v1/"
+# The limit is long, because a keyring may ask for its password.
+HELPER_WITHIN_S: Final = 60.0
+# A credential helper returns this user name if the secret is an identity token.
+TOKEN_USER: Final = "<token>"
 
 
 class Login(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -77,7 +80,8 @@ def _auth_files() -> Iterator[_AuthFile]:
     for path in filter(None, paths):
         try:
             yield msgspec.json.decode(decode_text(Path(path).read_bytes()), type=_AuthFile)
-        except (OSError, msgspec.MsgspecError):  # public images need no login
+        except (OSError, msgspec.MsgspecError):
+            # An unreadable file is skipped, because public images need no login.
             continue
 
 
@@ -97,7 +101,8 @@ def _from_helper(file: _AuthFile, registry: str) -> Login | None:
             command, input=server.encode(), capture_output=True, timeout=HELPER_WITHIN_S, check=True
         )
         response = msgspec.json.decode(result.stdout, type=_HelperResponse)
-    except (OSError, subprocess.SubprocessError, msgspec.MsgspecError):  # a helper also fails if it has no login
+    except (OSError, subprocess.SubprocessError, msgspec.MsgspecError):
+        # A helper also fails if it has no login for this server.
         return None
     if response.username == TOKEN_USER:
         return Login(_encoded(f"{TOKEN_USER}:"), response.secret)

@@ -149,7 +149,8 @@ class _Files:
     def _refuse_outside(self, path: Path, shown: str) -> None:
         real = Path(os.path.realpath(path))
         root = self.project.root
-        if not (real.is_relative_to(root) or real.is_relative_to(find_store(root))):  # manor generates files there
+        # The store is allowed too, because manor generates files there.
+        if not (real.is_relative_to(root) or real.is_relative_to(find_store(root))):
             text = f"`{self.shown(path)}` is a link that leads out of the project, to {real}; copy the file into it"
             raise ConfigError([Problem(Position(shown, 1, 1), text)])
 

@@ -43,7 +43,8 @@ class VolumePolicy(msgspec.Struct, frozen=True):
 
     prefix: str | None = None
     temporary: bool = False
-    replicas: int = 1  # each has a named volume of its own
+    # Each replica has a named volume of its own.
+    replicas: int = 1
 
     def mount(self, path: str) -> _Mount:
         if self.temporary:
@@ -114,7 +115,8 @@ def lithos_config(
         "group-id": account.gid,
         "supplementary-groups": sorted({*account.groups, *(resolve_user(root, f":{name}").gid for name in groups)}),
         "writable-root": True,
-        "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,  # s6 insists on it
+        # s6 refuses to run unless it is PID 1.
+        "pid-1": any(_exists(root, path) for path in ("/etc/s6-overlay", "/etc/s6")) or None,
         "stop-signal": _stop_signal(config.stop_signal or "TERM", is_compose=start_rules is not None),
         "kill-timeout": 10,
         "fileno-limit": 65536,
@@ -144,7 +146,8 @@ def _probes(
     check = config.healthcheck
     if check is None or len(test := check.test or []) < 2 or test[0] not in ("CMD", "CMD-SHELL"):
         return port_probes(ready_port, rules) if ready_port else {}
-    own_shell = config.shell if rules is None else None  # Docker's checks ignore the image's SHELL
+    # Docker's health checks ignore the image's SHELL.
+    own_shell = config.shell if rules is None else None
     shell = (own_shell or ["/bin/sh", "-c"]) if test[0] == "CMD-SHELL" else []
     return command_probes(_absolute_command(root, config, [*shell, *test[1:]], mounted), check, rules)
 

@@ -76,7 +76,8 @@ class ImageConfig(Step, frozen=True, kw_only=True):
         if not self.health_check.start_interval:
             del inputs["health_check"]["start_interval"]
         if self.ready_port == "exposed" and self.start_rules is not None:
-            inputs["ready_port"] = "any exposed"  # earlier releases ignored an image with several
+            # The value differs from that of earlier releases, which ignored an image with several ports.
+            inputs["ready_port"] = "any exposed"
         later = (
             "volumes",
             "volume_prefix",
@@ -144,6 +145,7 @@ class ImageConfig(Step, frozen=True, kw_only=True):
         ports = sorted({int(number) for number in numbers if number.isdecimal()})
         if len(ports) == 1:
             return ports[0], rules
-        if not ports or rules is None or rules.port_wait is None:  # a wrong guess must not fail the start
+        # Several ports are probed only with `port_wait`, because a wrong guess must not fail the start.
+        if not ports or rules is None or rules.port_wait is None:
             return None, rules
         return ports[0], replace(rules, other_ports=tuple(ports[1 : 1 + OTHER_PORTS_MAX]))

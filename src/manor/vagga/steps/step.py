@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 CacheInputs: TypeAlias = dict[str, Any]
 Problems: TypeAlias = Iterator[tuple[tuple[str | int, ...], str]]
 Action: TypeAlias = Callable[["BuildRoot"], None]
-Parts: TypeAlias = tuple[list[tuple[CacheInputs, Action]], Action]  # those that are cached by themselves, and the rest
+# A divided step consists of the parts that are cached separately, and an action for the rest.
+Parts: TypeAlias = tuple[list[tuple[CacheInputs, Action]], Action]
 
 
 @dataclass(frozen=True)
@@ -54,9 +55,12 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """One item of `setup:`."""
 
     layer: ClassVar[bool] = True
-    remote: ClassVar[bool] = False  # `--refresh` does it again
-    may_write_project: ClassVar[bool] = True  # later steps then read its files again
-    layer_format: ClassVar[int] = 0  # increment to invalidate the step's cached layers, but not finished images
+    # `--refresh` runs a remote step again.
+    remote: ClassVar[bool] = False
+    # After a step that may write to the project, later steps read its files again.
+    may_write_project: ClassVar[bool] = True
+    # Incrementing this invalidates the step's cached layers, but not finished images.
+    layer_format: ClassVar[int] = 0
 
     def counts(self, files: ProjectFiles) -> CacheInputs:
         """Return everything that affects the result, as plain data. Raises UnknownVersion for a missing file."""

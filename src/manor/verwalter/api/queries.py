@@ -33,7 +33,8 @@ from manor.verwalter.scheduler.input import describe_partition, list_members
 from manor.verwalter.scheduler.rounds import Rounds
 from manor.verwalter.storage import Storage
 
-DOWNLOADS_MAX: Final = 16  # concurrent schedule downloads that are not served from the cache
+# This limits the concurrent schedule downloads that are not served from the cache.
+DOWNLOADS_MAX: Final = 16
 HOLDERS_NAMED: Final = 8
 
 

@@ -59,7 +59,8 @@ class AcmeSession:
         assert step.account is not None
         self._step, self._settings = step, step.settings
         self._key = JWK.load(step.account.key.encode())
-        verify: Any = step.settings.ca or True  # passed on to `requests`, which also takes a path
+        # The value is passed on to `requests`, which also accepts a path.
+        verify: Any = step.settings.ca or True
         timeout = max(1, round(step.settings.timeout))
         self._net = _Network(self._key, None, ES256, verify, f"manor/{VERSION}", timeout)
         self._net.session.hooks["response"].append(self._note_response)
@@ -90,7 +91,8 @@ class AcmeSession:
         Times are judged by the CA's clock: with a wrong one here, every check would renew.
         """
         self._status, self._retry_after_s = response.status_code, 0.0
-        with contextlib.suppress(ValueError):  # both headers are optional
+        # Both headers are optional.
+        with contextlib.suppress(ValueError):
             self._ca_time = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()
         with contextlib.suppress(ValueError):
             text = response.headers.get("Retry-After", "")
@@ -120,7 +122,8 @@ class AcmeSession:
         It is due after two thirds of the lifetime, or earlier if the CA asks for it (ARI, RFC 9773).
         """
         due = (certificate.not_before + 2 * certificate.not_after) // 3
-        with contextlib.suppress(errors.Error, JoseError):  # the advice is optional
+        # The CA's advice is optional.
+        with contextlib.suppress(errors.Error, JoseError):
             if (advised := self._client.renewal_time(certificate.chain.encode())[0]) is not None:
                 due = min(due, int(advised.timestamp() * 1000))
         return due - int(self._ca_time * 1000)
@@ -167,7 +170,8 @@ class AcmeSession:
                     try:
                         self._client.answer_challenge(challenge, response)
                     except messages.Error as error:
-                        if error.code != "malformed":  # as when the previous leader has just answered it
+                        # The CA responds with `malformed` if the previous leader has just answered the challenge.
+                        if error.code != "malformed":
                             raise
                 authorization = self._wait(url, messages.Authorization)
         for challenge in authorization.challenges:
@@ -190,11 +194,13 @@ class AcmeSession:
         try:
             yield
         finally:
-            with contextlib.suppress(DnsHookFailed):  # a leftover record is harmless
+            # A leftover record is harmless.
+            with contextlib.suppress(DnsHookFailed):
                 call_hook("remove")
 
     def _fetch(self, url: str) -> Any:
-        return self._net.post(url, None, new_nonce_url=self._client.directory["newNonce"])  # POST-as-GET
+        # ACME reads a resource with an empty POST, which it calls POST-as-GET.
+        return self._net.post(url, None, new_nonce_url=self._client.directory["newNonce"])
 
     def _wait(self, url: str, kind: Any) -> Any:
         for pause_s in POLL_S:

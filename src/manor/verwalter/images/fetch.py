@@ -22,12 +22,16 @@ from manor.verwalter.images.store import ImageStore, in_delivery_thread
 log = logging.getLogger(__name__)
 
 FETCH_WITHIN_S: Final = 1800.0
-REPORT_AFTER_S: Final = RESTART_WITHIN_S  # of failures: the only source may be restarting
-RANDOM_SOURCES: Final = 3  # tried per round besides the known ones; trying all would overload a large cluster
-DISK_RETRY_S: Final = 10.0  # also after other refusals; or sooner, when the image is requested again
+# Failures are reported only after this time, because the only source may be restarting.
+REPORT_AFTER_S: Final = RESTART_WITHIN_S
+# Each round tries this many random nodes besides the known sources. Trying all would overload a large cluster.
+RANDOM_SOURCES: Final = 3
+# After a disk failure or another refusal, a fetch waits this long, or until the image is requested again.
+DISK_RETRY_S: Final = 10.0
 RELEASE_WITHIN_S: Final = 1.0
 BACKOFF_RANGE_S: Final = (0.1, 5.0)
-BACKOFF_FACTOR: Final = 0.1  # of the time waited so far
+# Each pause is this share of the time waited so far.
+BACKOFF_FACTOR: Final = 0.1
 
 
 class Fetcher:
@@ -55,7 +59,8 @@ class Fetcher:
         errors, receiver, image = self._node.errors, self._store.receiver, f"{sandbox}/{name}"
         started = failing_since = time.monotonic()
         reason, begun = "no reachable node has it", None
-        was_refused = False  # by `begin`
+        # This is true while the reported error comes from `begin`.
+        was_refused = False
         while time.monotonic() < started + FETCH_WITHIN_S:
             for source, address in self._sources(holders):
                 has_begun = begun is not None
@@ -66,25 +71,31 @@ class Fetcher:
                         holders.add(source)
                     if begun is None:
                         begun, has_begun = await self._store.begin(sandbox, name, manifest), True
-                    if was_refused:  # an error from a later step stays, because `begin` does not detect its cause
+                    # Only an error from `begin` is cleared here, because `begin` cannot tell if a later step will work.
+                    if was_refused:
                         was_refused = False
                         errors.set("delivery", None, image)
                     if begun["state"] != "have":
                         await self._transfer(source, sandbox, name, id)
-                        begun = None  # if the commit fails, the next `begin` lists the corrupt objects
+                        # If the commit fails, the next `begin` lists the corrupt objects.
+                        begun = None
                         await in_delivery_thread(receiver.commit, sandbox, name, id)
-                except NotBegun:  # discarded while it waited for a source
+                except NotBegun:
+                    # The delivery was discarded while it waited for a source.
                     begun = None
-                except (DiskFailed, NameTaken, BadUsage, ImageMalformed) as error:  # another source would not help
+                except (DiskFailed, NameTaken, BadUsage, ImageMalformed) as error:
+                    # Another source would not help with these errors.
                     errors.set("delivery", f"{image}: {error}", image)
                     await self._wait_for_repair()
                     begun, was_refused, failing_since = None, not has_begun, time.monotonic()
                     break
                 except Busy:
-                    failing_since = time.monotonic()  # waiting for a free source is not a failure
+                    # Waiting for a free source is not a failure.
+                    failing_since = time.monotonic()
                 except (DeliveryError, OSError) as error:
                     if source in holders:
-                        reason, begun = str(error), None  # `begin` checks the disk again
+                        # The next attempt calls `begin`, which checks the disk again.
+                        reason, begun = str(error), None
                     log.info("delivery.fetch_failed image=%s source=%s reason=%s", name, address, error)
                 else:
                     errors.set("delivery", None, image)
@@ -94,7 +105,8 @@ class Fetcher:
                 errors.set("delivery", f"{image}: {reason}", image)
             least_s, most_s = BACKOFF_RANGE_S
             await asyncio.sleep(min(max(least_s, BACKOFF_FACTOR * (time.monotonic() - started)), most_s))
-        if (sandbox, name) not in self._store.missing():  # otherwise catch-up starts the next fetch
+        # If the image is still missing, the error stays, and catch-up starts the next fetch.
+        if (sandbox, name) not in self._store.missing():
             errors.set("delivery", None, image)
 
     async def _wait_for_repair(self) -> None:
@@ -133,7 +145,8 @@ class Fetcher:
                 errors.append(error)
 
         await asyncio.gather(*(copy_batches() for _ in range(IN_FLIGHT)))
-        with contextlib.suppress(DeliveryError):  # the source's slot also expires by itself
+        # Releasing the source's slot may fail, because the slot also expires by itself.
+        with contextlib.suppress(DeliveryError):
             await self._client.request(source, "POST", path, timeout_s=RELEASE_WITHIN_S)
         if errors:
             raise max(errors, key=lambda error: isinstance(error, DiskFailed))

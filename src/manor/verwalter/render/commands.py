@@ -32,9 +32,12 @@ from manor.verwalter.render.limits import Limits
 
 CHILD_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 SUDO: Final = ("/usr/bin/sudo", "-n")
-WATCHED_BYTES_MAX: Final = 1 << 30  # of a directory that a condition looks at
-POLL_S_MAX: Final = 86_400.0  # poll(2) takes no timeout of many days
-LAST_WORDS: Final = 4  # lines of a program that failed
+# This limits the size of a directory that a condition watches.
+WATCHED_BYTES_MAX: Final = 1 << 30
+# poll(2) does not accept a timeout of many days.
+POLL_S_MAX: Final = 86_400.0
+# An error quotes at most this many lines and bytes of the failed program's output.
+LAST_WORDS: Final = 4
 LAST_WORDS_BYTES: Final = 1_000
 
 _REFERENCE: Final = re.compile(r"\{\{\s*(.*?)\s*\}\}", re.DOTALL)
@@ -89,7 +92,8 @@ class Task:
         if self.dry_run:
             return
         user, files = self.limits.run_as, {path for name, path in self.names.items() if name.startswith("files.")}
-        shown = " ".join(os.path.basename(word) if word in files else word for word in argv)  # else new at each try
+        # Rendered files are shown without their directory, which differs at each attempt.
+        shown = " ".join(os.path.basename(word) if word in files else word for word in argv)
         before = os.fstat(self.output).st_size
         account = pwd.getpwnam(user) if user is not None and not as_root and os.geteuid() == 0 else None
         environment = {
@@ -109,7 +113,8 @@ class Task:
                     stderr=self.output,
                     cwd=self.directory,
                     env=environment,
-                    process_group=0,  # so that its children can be killed with it
+                    # A process group of its own lets the program be killed together with its children.
+                    process_group=0,
                     user=account.pw_uid if account is not None else None,
                     group=account.pw_gid if account is not None else None,
                     extra_groups=os.getgrouplist(account.pw_name, account.pw_gid) if account is not None else None,
@@ -120,7 +125,8 @@ class Task:
         except subprocess.TimeoutExpired as error:
             raise CommandFailed(f"`{shown}`: still running after {self.timeout_s:g} s, killed") from error
         finally:
-            if process is not None and process.returncode is None:  # timed out, or we are being terminated
+            # The program still runs if it timed out, or if this process is being terminated.
+            if process is not None and process.returncode is None:
                 _kill(process)
         if status != 0:
             how = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
@@ -131,7 +137,8 @@ class Task:
         try:
             begin = max(before, os.fstat(self.output).st_size - LAST_WORDS_BYTES)
             text = os.pread(self.output, LAST_WORDS_BYTES, begin).decode(errors="replace")
-        except OSError:  # a pipe, or opened for writing only
+        except OSError:
+            # The output is a pipe, or was opened for writing only.
             return ""
         lines = [line.strip() for line in text.splitlines() if line.strip()]
         return "".join(f"; {line}" for line in lines[-LAST_WORDS:])
@@ -143,7 +150,8 @@ def _sigterm_deferred() -> Iterator[None]:
 
     SIGTERM raises an exception, which inside Popen would orphan the child. A signal mask would be inherited.
     """
-    if threading.current_thread() is not threading.main_thread():  # only that one runs signal handlers
+    # Only the main thread runs signal handlers.
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
     received = []
@@ -171,7 +179,8 @@ def _wait(process: subprocess.Popen[bytes], timeout_s: float) -> int:
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):  # gone, or root's behind sudo
+    # The processes may be gone, or may run as root through sudo.
+    with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(5.0)
@@ -308,10 +317,12 @@ def _is_expression(text: str) -> str | None:
 class SplitText(_Command, frozen=True, kw_only=True, tag="SplitText"):
     """`!SplitText {section, validate, src, dest, mode}`: split a rendered file into several, all or nothing."""
 
-    section: Annotated[str, Check(_is_expression)]  # found in the line that begins a section; group 1 is its name
+    # This pattern matches in the line that begins a section, and its first group is the section's name.
+    section: Annotated[str, Check(_is_expression)]
     validate: Annotated[str, Check(_is_expression)]
     src: str
-    dest: str  # with `(*)` for the name, in its last component
+    # In the last component of `dest`, `(*)` stands for the section's name.
+    dest: str
     mode: Mode = 0o644
 
     def texts(self) -> Iterable[str]:
@@ -436,7 +447,8 @@ def signature(directory: Path) -> str:
                     content = path.read_bytes()
                 elif stat.S_ISLNK(facts.st_mode):
                     content = os.fsencode(os.readlink(path))
-            except FileNotFoundError:  # it vanished meanwhile, as pid files do
+            except FileNotFoundError:
+                # The file has vanished since the listing, as pid files do.
                 continue
             name = os.fsencode(path.relative_to(directory))
             digest.update(b"%d %d %d " % (len(name), facts.st_mode, len(content)) + name + content)

@@ -31,7 +31,8 @@ from manor.model.verdict import Verdict
 from manor.model.volumes.pin import OffSiteBackup, RestorePoint, VolumePin
 
 _CLUSTER: Final = "_cluster"
-_CRON_STEP_MIN_MS: Final = 60_000  # a job waits out a smaller step, so that no time is due twice
+# A job waits out a smaller clock step, so that no time is due twice.
+_CRON_STEP_MIN_MS: Final = 60_000
 
 # A field holds times if its name is `ts` or ends in `_ts`. These two tables have the exceptions.
 _OTHER_TIMES: Final[Mapping[type, tuple[str, ...]]] = {
@@ -45,8 +46,9 @@ _OTHER_TIMES: Final[Mapping[type, tuple[str, ...]]] = {
     Pause: ("since",),
 }
 _NEVER_MOVED: Final[Mapping[type, tuple[str, ...]]] = {
-    VolumePin: ("ts", "created_ts"),  # generations
-    RestorePoint: ("backup_ts",),  # these two identify a backup
+    # A pin's times serve as generations, and the other two identify a backup.
+    VolumePin: ("ts", "created_ts"),
+    RestorePoint: ("backup_ts",),
     OffSiteBackup: ("ts",),
 }
 

@@ -52,7 +52,8 @@ class Allocator:
     ports: PortAllocator
     majority: bool
     rebalancer: Rebalancer | None = None
-    _placed: set[tuple[str, str]] = field(default_factory=set, init=False)  # role and daemon, so far
+    # This has the role and name of each daemon that has been placed so far.
+    _placed: set[tuple[str, str]] = field(default_factory=set, init=False)
 
     @cached_property
     def _with_rules(self) -> list[str]:
@@ -95,7 +96,8 @@ class Allocator:
                 state = role.state.scaling.get(key, Scaling(count=max(rules.min, 0)))
                 load = role.load(f"{key}.scale")
                 trouble = role.troubles.get(f"{role.name}.{key}.scale")
-                if override.count is not None:  # `auto` resumes from this count, avoiding a sudden scale-down
+                # `auto` resumes from the operator's count, which avoids a sudden scale-down.
+                if override.count is not None:
                     state = Scaling(count=min(max(override.count, rules.min), rules.max))
                 elif not stopped and not completion.is_completed(role, key):
                     state = scale(rules, state, load, role.now, complete=trouble is None)
@@ -166,7 +168,8 @@ class Allocator:
             if self.rebalancer is not None:
                 self.rebalancer.restore(role, request, placed)
         is_held_back = key in state.slots[state.slot].daemons and sum(request.wanted.values()) < role.total(key)
-        if is_held_back and state.update is None:  # or it would look complete, with none of none ready
+        # Without a wait, the role would look complete, with 0 of 0 instances ready.
+        if is_held_back and state.update is None:
             role.wait = role.wait or Wait(WaitKind.OLD_STOP, key)
         for slot, counts in kept.items():
             for host, count in counts.items():
@@ -291,7 +294,8 @@ class Allocator:
         setups = {slot: role.state.slots[slot].daemons.get(key) for slot in wanted}
         locations = {slot: volumes.locate_daemon(role, key, slot) for slot in wanted}
         movable = [setup for slot, setup in setups.items() if setup is not None and locations[slot] is None]
-        may_write = any(setup.shipped_volumes for setup in movable)  # its first write pins the volume where it runs
+        # The first write to a shipped volume pins it to the node where the daemon runs.
+        may_write = any(setup.shipped_volumes for setup in movable)
         needs_room = any(setup.cpu or setup.memory for setup in movable)
         expected = expected_residents(role) if needs_room else ()
         preferred = [host for host, _ in local_hosts(role).most_common()] if may_write else []

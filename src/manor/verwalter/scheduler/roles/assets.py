@@ -61,7 +61,8 @@ def _protection_in(role: RoleRound, slot: Slot) -> int:
 def _setting_in(role: RoleRound, slot: str, daemon: str) -> str | None:
     record = role.release_in(slot).daemons.get(daemon)
     if record is not None and record.assets is not None:
-        with contextlib.suppress(ValueError):  # a native release's own key
+        # A native release may use the key `assets` for its own purposes.
+        with contextlib.suppress(ValueError):
             parse_assets(record.assets)
             return record.assets
     return None

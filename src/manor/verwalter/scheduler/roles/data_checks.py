@@ -20,7 +20,8 @@ from manor.verwalter.scheduler.roles.migrations import migrations_of
 from manor.verwalter.scheduler.roles.volume_hazards import existing_volumes
 
 _RESPONSE_WITHIN_MS: Final = 12_000
-FRESH_MS: Final = 2_000  # an observation this recent is not repeated
+# An observation this recent is not repeated.
+FRESH_MS: Final = 2_000
 
 
 def follow_data(role: RoleRound) -> None:
@@ -194,7 +195,8 @@ def _merge_responses(role: RoleRound, check: DataCheck) -> DataObservation | Non
             return None
         else:
             parts.append(_failure(f"{host} could not check for schema changes within {_RESPONSE_WITHIN_MS // 1000} s"))
-    if role.now > check.requested_ts + _RESPONSE_WITHIN_MS:  # as after an election
+    # The responses may be read too late, for example after an election.
+    if role.now > check.requested_ts + _RESPONSE_WITHIN_MS:
         parts.append(_failure(f"the check for schema changes took over {_RESPONSE_WITHIN_MS // 1000} s"))
     return merge_observations(check.pending, parts)
 

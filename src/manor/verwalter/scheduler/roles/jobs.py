@@ -30,15 +30,19 @@ from manor.model.schedule_parts import ScheduledJob
 from manor.verwalter.scheduler.roles.migrations import finished_fills
 from manor.verwalter.scheduler.roles.volumes import locate
 
-_UNPLACED_GRACE_MS: Final = 60_000  # a move or an image delivery may delay a run
-DEADLINE_GRACE_MS: Final = 60_000  # for the kill timeout and for clock skew
+# A move or an image delivery may delay a run by this long.
+_UNPLACED_GRACE_MS: Final = 60_000
+# This allows for the kill timeout and for clock skew.
+DEADLINE_GRACE_MS: Final = 60_000
 CONFIRM_EVERY_MS: Final = 500
-_NEVER_MS: Final = 10 * 365 * 86_400_000  # a node needs a deadline
+# A node needs a deadline for every run, so ten years stand for none.
+_NEVER_MS: Final = 10 * 365 * 86_400_000
 
 
 class Outcome(msgspec.Struct, frozen=True):
     ok: bool
-    text: str  # why not
+    # This says why the run failed.
+    text: str
 
 
 def start(
@@ -57,7 +61,8 @@ def start(
     able = _able_nodes(role, command, slot, host)
     if not able:
         return None
-    may_write = role.state.slots[slot].commands[command].shipped_volumes  # that pins the volume where it runs
+    # A write to a shipped volume pins it to the node where the command runs.
+    may_write = role.state.slots[slot].commands[command].shipped_volumes
     writers = node_of_writers(role, unwritten_volumes(role, command)) if may_write else None
     homes = [writers] if writers else local_hosts(role) if may_write else ()
 
@@ -112,7 +117,8 @@ def _able_nodes(role: RoleRound, command: str, slot: str, host: str | None = Non
 def claim(role: RoleRound, command: str, host: str, user: str) -> str:
     """Record a run that the user is about to start on this node, and return its id."""
     at = role.now
-    while _unused_id(role, command, at) in role.nodes[host].jobs:  # a run has begun and ended within this second
+    # The id is taken if another run has begun and ended within this second.
+    while _unused_id(role, command, at) in role.nodes[host].jobs:
         at += 1000
     id = _unused_id(role, command, at)
     run = Run(
@@ -150,7 +156,8 @@ def cancel_unless_started(role: RoleRound, id: str) -> None:
     run = role.state.runs.get(id)
     if run is not None and run.host in role.nodes and id not in role.nodes[run.host].jobs:
         role.state.runs[id] = msgspec.structs.replace(run, abandoned=True)
-        role.up_to_date -= {run.host}  # its schedule may still list the run
+        # The node's schedule may still list the run.
+        role.up_to_date -= {run.host}
 
 
 def find_unfinished_run(role: RoleRound, command: str) -> Wait | None:
@@ -261,7 +268,8 @@ def start_due(role: RoleRound) -> None:
             elif blocker is not None and role.state.runs[blocker].started_by is None:
                 role.say(f"{name} skipped, the previous run has not finished")
             elif blocker is not None:
-                due -= 1  # it stays due: a manual run may have other variables, so it replaces no scheduled one
+                # The run stays due. A manual run cannot replace it, because it may have other variables.
+                due -= 1
                 if known.last_ts != due:
                     role.say(f"{name} waits for the end of `manor run`")
             else:
@@ -271,7 +279,8 @@ def start_due(role: RoleRound) -> None:
                 ids = [start(role, name, role.state.slot, host=host, at=due) for host in hosts]
                 run = next((id for id in ids if id is not None), None)
                 if run is None:
-                    due -= 1  # so it stays due, until `start-deadline`
+                    # The run stays due until `start-deadline`.
+                    due -= 1
                     unplaced_ts = known.unplaced_ts or role.now
                     if known.last_ts != due:
                         role.say(f"{name} cannot run: {why_not_startable(role, name, role.state.slot)}")

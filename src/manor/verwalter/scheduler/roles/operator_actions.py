@@ -249,7 +249,8 @@ def _rollback_to(role: RoleRound, version: str) -> str:
     if version not in slots.history(role):
         is_older = version_key(version) < version_key(role.state.version)
         text = _start_update(role, actions.StartUpdate(role=role.name, version=version))
-        if is_older:  # its migrations may not know the schema; those of a newer one may not have run yet
+        # An older release's migrations may not know the schema. Those of a newer one may still have to run.
+        if is_older:
             _skip_steps(role)
         return text
     rollback.roll_back_to(role, version)
@@ -345,7 +346,8 @@ def _restart(role: RoleRound, action: actions.Restart) -> str:
         raise ActionRefused("an update is running; wait until it ends")
     slots.begin(role, state.version, restart=role.declaration.daemons if daemon is None else (daemon,))
     if daemon is not None and (update := role.state.update) is not None:
-        update.step = len(role.declaration.steps)  # the same code needs no migration and no canary
+        # A restart runs the same code, so it needs no migration and no canary.
+        update.step = len(role.declaration.steps)
     return f"restart of {daemon or state.version}"
 
 

@@ -61,7 +61,8 @@ from manor.verwalter.scheduler.roles.slots import history
 from manor.verwalter.scheduler.roles.update_steps import EVERYTHING
 from manor.verwalter.scheduler.roles.watch_queries import watch_queries
 
-SETTLED_MS: Final = 5_000  # time for a node to render a schedule and report the restarts
+# A node gets this long to render a schedule and report the restarts.
+SETTLED_MS: Final = 5_000
 
 
 @dataclass(slots=True)
@@ -69,7 +70,8 @@ class Part:
     """One role's share of the schedule."""
 
     role: dict[str, Any]
-    nodes: dict[str, dict[str, Any]]  # host name -> variables of the role there
+    # This maps each host name to the role's variables there.
+    nodes: dict[str, dict[str, Any]]
     state: object
     images: list[str] = field(default_factory=list)
     reasons: dict[str, Any] = field(default_factory=dict)
@@ -155,7 +157,8 @@ def removed_part(role: RoleRound) -> Part:
     """
     state, prefix = role.state, f"{role.sandbox}/"
     pins = {key: pin for key, pin in role.pins.items() if key.startswith(prefix) and pin.confirmed}
-    left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}  # its next deployment looks for them
+    # The volumes stay listed, because the role's next deployment looks for them.
+    left = {key.removeprefix(prefix): pin.host for key, pin in pins.items()}
     declaration = role.declaration
     variables = {
         **declaration.vars, "template": declaration.template, "sandbox": role.sandbox, "version": None,
@@ -292,7 +295,8 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
                 }
                 lists = {"domains": daemon.domains, "publish": daemon.publish, "networks": daemon.networks}
                 for option, texts in lists.items():
-                    if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):  # the serving version's first
+                    # The values of the serving version come first.
+                    if merged := list(dict.fromkeys([*known.get(option, ()), *texts])):
                         found[key][option] = merged
                 routes = [*known.get("routes", ()), *routes_with_ports(daemon, setup)]
                 if routes:
@@ -301,7 +305,8 @@ def _services(role: RoleRound) -> dict[str, dict[str, Any]]:
         found[key]["standby_routes"] = standby
     for key, service in found.items():
         if stricter := routes_for_both(role, key):
-            service["routes"] = [*stricter, *service.get("routes", ())]  # of two protected ones, the first counts
+            # The stricter routes come first, because the first of two protected routes applies.
+            service["routes"] = [*stricter, *service.get("routes", ())]
         moves = moved_ports(role, key)
         if moves:
             service["moved_ports"] = [{"old": old, "new": new} for old, new in moves]
@@ -383,7 +388,8 @@ def _node_part(role: RoleRound, host: str) -> NodePart:
                 daemons |= _entries(role, key, slot, setup, host, counts[host])
     runs = [run for run in state.runs.values() if run.host == host]
     commands = dict(state.slots[state.slot].commands) if daemons or runs else {}
-    for run in runs:  # a running job's command uses that job's version
+    # The command of a running job keeps that job's version.
+    for run in runs:
         if run.slot in state.slots and run.command in state.slots[run.slot].commands:
             commands[run.command] = state.slots[run.slot].commands[run.command]
     is_blue_green = state.update is not None and role.declaration.update.strategy == "blue-green"

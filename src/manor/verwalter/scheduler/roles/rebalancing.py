@@ -20,7 +20,8 @@ from manor.model.rules.nodes import READY, Node
 from manor.model.rules.role import RoleRound
 from manor.verwalter.scheduler.roles.placement import Placed, Request, find_move
 
-_RETRY_MS: Final = 3_600_000  # after an instance did not become ready on it
+# A node is avoided for this long after a moved instance did not become ready on it.
+_RETRY_MS: Final = 3_600_000
 
 
 @dataclass

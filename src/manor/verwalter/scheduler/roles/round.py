@@ -76,8 +76,9 @@ CLUSTER: Final = "_cluster"
 # If more than this share of the nodes, and more than one, died recently, suspect a partition and move slowly.
 MASS_DEATH_SHARE: Final = 0.3
 MASS_DEATH_WINDOW_MS: Final = 300_000
-MASS_DEATH_PART: Final = 0.1  # of all instances may be rescheduled ...
-MASS_DEATH_EVERY_MS: Final = 10_000  # ... in this time
+# At most this share of all instances is then rescheduled in each interval.
+MASS_DEATH_PART: Final = 0.1
+MASS_DEATH_EVERY_MS: Final = 10_000
 
 
 def load(sources: Sources) -> Run:
@@ -87,7 +88,8 @@ def load(sources: Sources) -> Run:
     """
     declaration = read_declaration(sources.files["roles.yaml"], f"{sources.directory}/roles.yaml")
     preload_role_readers()
-    msgspec.json.Decoder(RoundInput)  # prepares the types once, before the worker forks
+    # Creating a decoder prepares the types once, before the worker forks.
+    msgspec.json.Decoder(RoundInput)
     return lambda document, explain: run_round(declaration, document, explain=explain)
 
 
@@ -183,7 +185,8 @@ class _Round:
                 if found_at(self.input.actions, key, "role") == name:
                     self.answers[key] = {"ok": False, "error": f"`{name}` is frozen: {reason}"}
             if (role := self.rounds.pop(name, None)) is not None and (state := self._merged_state(name)) is not None:
-                role.state, role.complete = state, False  # its ports and jobs stay as they were
+                # The role's ports and jobs stay as they were.
+                role.state, role.complete = state, False
                 self.rounds[name] = role
 
     def _merged_state(self, name: str) -> RoleState | None:
@@ -282,13 +285,15 @@ class _Round:
             role.state.slots = {"a": role.new_slot(first)}
             role.say(f"first version {first}")
         for key, slot in role.state.slots.items():
-            if from_release and slot.declaration is None:  # the role was in roles.yaml until now
+            # A slot has no declaration if it was made while the role was in roles.yaml.
+            if from_release and slot.declaration is None:
                 release = versions.usable.get(slot.version) or versions.usable.get(first)
                 if release is None:
                     raise ManorError("it is not in roles.yaml, and no release has a valid `role:` section")
                 role.state.slots[key] = msgspec.structs.replace(slot, declaration=release.role)
         role.refresh_role()
-        jobs.confirm(role)  # before the actions: the nodes have stored none of their runs yet
+        # This precedes the actions, because no node has stored the runs that they start.
+        jobs.confirm(role)
         self.rounds[name] = role
 
     def _list_as_removed(self, role: RoleRound) -> None:
@@ -450,7 +455,8 @@ class _Round:
         if role.state.update is not None:
             declared = role.declaration
             rollout.advance(role)
-            if role.declaration is not declared:  # rolled back: the old release's counts apply again
+            # After a rollback, the old release's counts apply again.
+            if role.declaration is not declared:
                 self.allocator.count(role)
         elif role.wait is None:
             role.wait = find_stabilization(role)
@@ -470,7 +476,8 @@ class _Round:
             jobs.start_due(role)
         placed = self.allocator.place(role)
         record_homes(role)
-        slots.has_served(role)  # records it
+        # The call records in the role's state whether it has served.
+        slots.has_served(role)
         used = {host for by_slot in state.place.values() for counts in by_slot.values() for host in counts}
         state.hosts = sorted({*state.hosts, *used, *(run.host for run in state.runs.values())})
         part = self.parts[role.name] = part_of(role, placed, self.newest, explain=self.explain)

@@ -25,11 +25,15 @@ from manor.model.verdict import Counts, Evidence, Outcome
 from manor.verwalter.scheduler.roles import rollback, watch_pauses, watch_queries
 from manor.verwalter.scheduler.roles.data_checks import confirm_by_observation
 
-_NOTE_EVERY_MS: Final = 30_000  # new evidence is a new schedule
-_OVERTIME_MS: Final = 30_000  # for the next confirmation of a suspicion, or after an interruption
+# Evidence is recorded at most this often, because each change causes a new schedule.
+_NOTE_EVERY_MS: Final = 30_000
+# A watch is extended by this much to confirm a suspicion, or after an interruption.
+_OVERTIME_MS: Final = 30_000
 _METRICS_AWAITED_MS: Final = 600_000
-_COUNTED_SHARE_MIN: Final = 0.2  # of the watch, for a release to pass
-_EVIDENCE_MAX: Final = 10  # services
+# A release passes only if at least this share of its watch was measured.
+_COUNTED_SHARE_MIN: Final = 0.2
+# A verdict shows the evidence of at most this many services.
+_EVIDENCE_MAX: Final = 10
 # A release may take this long over its first requests without counting as hung, or as serving nobody.
 _WARM_UP_MS: Final = 30_000
 
@@ -102,7 +106,8 @@ def conclude(
 ) -> None:
     shown = _shown(evidence) if evidence else watch.verdict.evidence
     watch.verdict = replace(watch.verdict, outcome=outcome, reason=reason, until=role.now, evidence=shown)
-    if outcome in ("passed", "inconclusive"):  # nothing reads these again
+    # Nothing reads the baseline's counts or the previous watch after these outcomes.
+    if outcome in ("passed", "inconclusive"):
         watch.baseline.counts = {}
         role.state.previous_watch = None
     role.say(f"verdict on {watch.verdict.version}: {outcome}{f'; {reason}' if reason else ''}")
@@ -215,7 +220,8 @@ def _judge_crashes(role: RoleRound, watch: Watch, evidence: Evidence) -> str | N
     slot = watch_queries.watched_slot(role, watch)
     if watch.crashes_ts is None or daemon in watch.excused or daemon not in role.state.slots[slot].daemons:
         return None
-    if daemon in baseline.restarted and daemon not in (baseline.counts or {}):  # how often is unknown
+    # The old release restarted too, and it is unknown how often.
+    if daemon in baseline.restarted and daemon not in (baseline.counts or {}):
         return None
     states = [instance.state for _, instance in instance_reports(role, daemon, slot)]
     return rule.judge_crashes(
@@ -277,7 +283,8 @@ def _react(role: RoleRound, watch: Watch, finding: _Judgement, evidence: Sequenc
     if action is Action.KEEP:
         watch.verdict = replace(watch.verdict, kept_because=_explain_keeping(role, fallback, data, setting))
         conclude(role, watch, "worse", reason, evidence)
-        if update is not None and update.step < len(role.declaration.steps):  # a bad canary must not spread
+        # The update is paused, so that a bad canary does not spread.
+        if update is not None and update.step < len(role.declaration.steps):
             rollback.pause_update(role, reason)
         return
     reason += describe_rollback(data, fallback.version)
